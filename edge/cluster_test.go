@@ -45,7 +45,7 @@ func bootstrapCluster(tb testing.TB, id string, stamp func() clock.Millis, setti
 // perWindow returns a fixed-window policy with the given limit and window length.
 func perWindow(name string, limit escrow.Credits, length time.Duration) policy.Policy {
 	return policy.Policy{
-		Name: name, Strategy: policy.FixedWindow, Limit: limit, MaxKeys: policy.DefaultMaxKeys,
+		Name: name, Strategy: policy.FixedWindow, Limit: limit,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(length.Milliseconds())},
 	}
 }

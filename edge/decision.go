@@ -92,7 +92,7 @@ const (
 	ReasonLimit = strategy.ReasonLimit
 	// ReasonTooLarge means that the cost exceeds the limit or the burst, so that waiting does not help.
 	ReasonTooLarge = strategy.ReasonTooLarge
-	// ReasonTooManyKeys means that the policy has reached maxKeys, and has refused the key.
+	// ReasonTooManyKeys means that the policy has had no room to count the key exactly.
 	ReasonTooManyKeys = strategy.ReasonTooManyKeys
 	// ReasonLeasedElsewhere means that the rest of the limit is leased to a holder that has not returned it, or that a
 	// region which is cut off from the root may admit no more.

@@ -204,7 +204,7 @@ func TestMeterOvershoot(t *testing.T) {
 // TestMeterErrors checks the error for each kind of failure, and what happens to the tokens.
 func TestMeterErrors(t *testing.T) {
 	slots := policy.Policy{
-		Name: "slots", Kind: policy.Concurrency, Concurrency: concurrency.DefaultConfig(), MaxKeys: policy.DefaultMaxKeys,
+		Name: "slots", Kind: policy.Concurrency, Concurrency: concurrency.DefaultConfig(),
 	}
 	unknownOutcome := wire.Error(codes.Unavailable, "", reason.OutcomeUnknown, nil)
 	for _, tt := range []struct {

@@ -23,7 +23,7 @@ import (
 // smooth returns a strict policy, which cannot be leased, with the given limit per period.
 func smooth(name string, limit float64, period time.Duration) policy.Policy {
 	return policy.Policy{
-		Name: name, Strategy: strategy.GCRA, MaxKeys: policy.DefaultMaxKeys, Leasing: policy.Leasing{Never: true},
+		Name: name, Strategy: strategy.GCRA, Leasing: policy.Leasing{Never: true},
 		Rate: strategy.Params{Name: strategy.GCRA, Limit: limit, Period: float64(period.Milliseconds()), Burst: limit},
 	}
 }

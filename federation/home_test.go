@@ -363,7 +363,7 @@ func TestIdleKeyReturnsOnlyToAReachableRoot(t *testing.T) {
 func TestFloodOfKeysIsBounded(t *testing.T) {
 	root := newRoot(t, daily+", flooded: {limit: 100, period: 1m}")
 	eu := root.region("eu")
-	root.must(root.Commit(fsm.SetBounds{MaxStateBytes: 96 << 10}))
+	root.must(root.Commit(fsm.SetBounds{MaxStateBytes: 40 << 10}))
 	for i := range 50 {
 		eu.settle(check("flooded", 1, fmt.Sprint(i)))
 	}

@@ -1,11 +1,9 @@
 package fsm
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
@@ -42,11 +40,12 @@ type boundEngine struct {
 	reached *bound.Error
 	// isOperatorChange is true if the current command may use the room that is kept for operators.
 	isOperatorChange bool
+	// isTopUp is true if the current command is a top-up.
+	isTopUp bool
 }
 
 func newBoundEngine(m *Machine) boundEngine {
-	footprints := policyFootprints{byPolicy: make(map[string]bytesByPurpose)}
-	return boundEngine{m: m, groups: make(map[groupID]*recordGroup), footprints: footprints}
+	return boundEngine{m: m, groups: make(map[groupID]*recordGroup), footprints: newPolicyFootprints()}
 }
 
 // A statePart is a part of the maximum state size.
@@ -60,6 +59,8 @@ const (
 	// partEnded has what the cluster remembers of ended reservations and released tickets.
 	partEnded
 	partSketches
+	// partHistory has the earlier versions of the policies, which count together with the definitions in force.
+	partHistory
 )
 
 // An attribution says against whom a record counts. It must not change while the record is stored, except through cow.Put.
@@ -68,6 +69,8 @@ type attribution struct {
 	// group is set in partPolicies, and caller in partReserve and partEnded.
 	group  groupID
 	caller bound.Owner
+	// hasKeyRecord is budget.hasKeyRecord.
+	hasKeyRecord bool
 }
 
 // A groupID is a policy-owned ID (see policyState.ids), or the name of a policy for the tables whose keys have that name.
@@ -88,6 +91,8 @@ type recordGroup struct {
 	// the purpose forNewKey; see baseSizeOf.
 	operatorBytes, baseBytes int
 	budgets, keyRecords      keyTally
+	// budgetsWithRecord counts the budgets that have hasKeyRecord.
+	budgetsWithRecord keyTally
 	// delegations is the number of delegations at a root, or of held keys at a home.
 	delegations int
 
@@ -95,6 +100,8 @@ type recordGroup struct {
 	// policyState.keepsPeriods. Both are set by boundEngine.findPolicy.
 	policy       string
 	keepsPeriods bool
+	// setAside counts the key records that set room aside for the group's budgets; see boundEngine.keyRecordsFor.
+	setAside keyTally
 	// footprint is the result of boundEngine.footprintOf.
 	footprint bytesByPurpose
 }
@@ -107,6 +114,9 @@ func (t *keyTally) add(records, keyLen int) {
 	t.keyBytes += records * keyLen
 }
 
+// meanKeyLen returns the mean length of the table keys, or 0 if there are no records.
+func (t keyTally) meanKeyLen() int { return t.keyBytes / max(1, t.records) }
+
 // policyFootprints has the bytes that each policy takes of partPolicies.
 type policyFootprints struct {
 	// byPolicy has no zero values. The footprint of orphans has the key "".
@@ -115,6 +125,21 @@ type policyFootprints struct {
 	guaranteed bytesByPurpose
 	// total is the sum of all footprints, and excess is the sum of the amounts by which they exceed their guaranteed parts.
 	total, excess int
+	// definitions is the memory of the definitions of all policies and of their earlier versions.
+	definitions int
+	paid        paidReserve
+}
+
+func newPolicyFootprints() policyFootprints {
+	return policyFootprints{byPolicy: make(map[string]bytesByPurpose), paid: paidReserve{levels: make(map[string]int)}}
+}
+
+// excessOf returns by how much the footprint of a policy exceeds its guaranteed parts.
+func (f *policyFootprints) excessOf(held bytesByPurpose) (excess int) {
+	for use, part := range f.guaranteed {
+		excess += max(0, held[use]-part)
+	}
+	return excess
 }
 
 // replace changes a part of the footprint of a policy from before to after.
@@ -138,7 +163,7 @@ func (f *policyFootprints) replace(policy string, before, after bytesByPurpose) 
 
 func (f *policyFootprints) equal(other *policyFootprints) bool {
 	haveSameSums := f.guaranteed == other.guaranteed && f.total == other.total && f.excess == other.excess
-	return haveSameSums && maps.Equal(f.byPolicy, other.byPolicy)
+	return haveSameSums && f.definitions == other.definitions && f.paid.equal(&other.paid) && maps.Equal(f.byPolicy, other.byPolicy)
 }
 
 // footprintInputs change whenever the guaranteed part, the owner of a group or the windows of a policy may have changed.
@@ -184,16 +209,19 @@ func (e *boundEngine) count(kind byte, c attribution, keyLen, bytes, records int
 	e.bytesOfKind[kind] += bytes
 	switch c.part {
 	case partPolicies:
-		e.countForPolicy(kind, c.group, keyLen, bytes, records)
+		e.countForPolicy(kind, c, keyLen, bytes, records)
 	case partReserve:
 		e.reserve.add(kind, c.caller, bytes)
 	case partEnded:
 		e.ended.add(kind, c.caller, bytes)
+	case partHistory:
+		e.footprints.definitions += bytes
 	case partSketches: // The sketch engine divides this part itself.
 	}
 }
 
-func (e *boundEngine) countForPolicy(kind byte, id groupID, keyLen, bytes, records int) {
+func (e *boundEngine) countForPolicy(kind byte, c attribution, keyLen, bytes, records int) {
+	id := c.group
 	g := e.groups[id]
 	if g == nil {
 		g, id.name = new(recordGroup), strings.Clone(id.name)
@@ -212,8 +240,12 @@ func (e *boundEngine) countForPolicy(kind byte, id groupID, keyLen, bytes, recor
 	switch kind {
 	case recordBudget:
 		g.budgets.add(records, keyLen)
+		if c.hasKeyRecord {
+			g.budgetsWithRecord.add(records, keyLen)
+		}
 	case recordKeyRecord:
 		g.keyRecords.add(records, keyLen)
+		e.updateSetAside(g.policy)
 	case recordPeriod:
 		g.periodBytes += bytes
 	case recordDelegation, recordHeldKey:
@@ -227,9 +259,44 @@ func (e *boundEngine) countForPolicy(kind byte, id groupID, keyLen, bytes, recor
 
 // findPolicy sets the policy of a group. The group must not be counted in e.footprints yet.
 func (e *boundEngine) findPolicy(id groupID, g *recordGroup) {
-	g.policy, g.keepsPeriods, g.footprint = id.name, false, bytesByPurpose{}
-	if p := e.m.owner(id.id); p != nil {
-		g.policy, g.keepsPeriods = p.Name, p.keepsPeriods()
+	g.policy, g.keepsPeriods, g.setAside, g.footprint = id.name, false, keyTally{}, bytesByPurpose{}
+	p := e.m.owner(id.id)
+	if p == nil {
+		return
+	}
+	g.policy = p.Name
+	if id.id == p.id {
+		g.keepsPeriods, g.setAside = p.keepsPeriods(), e.keyRecordsFor(p)
+	}
+}
+
+// keyRecordsFor counts the key records that set room aside for the budgets of p, which may be a further window.
+func (e *boundEngine) keyRecordsFor(p *policyState) keyTally {
+	owner := p
+	if p.WindowOf != "" {
+		owner = e.m.lookUpPolicy([]byte(p.WindowOf))
+	}
+	isRemovedWindow := p.WindowOf != "" && !p.isLive()
+	if !p.hasLedgers || p.inherited || isRemovedWindow || owner == nil {
+		return keyTally{}
+	}
+	if g := e.groups[groupID{id: owner.recordsID}]; g != nil {
+		return g.keyRecords
+	}
+	return keyTally{}
+}
+
+// updateSetAside must be called after the key records of the named policy have changed.
+func (e *boundEngine) updateSetAside(policy string) {
+	owner := e.m.lookUpPolicy([]byte(policy))
+	if owner == nil {
+		return
+	}
+	for _, p := range append(owner.windowsOf(e.m.lookUpPolicy), owner) {
+		if g := e.groups[groupID{id: p.id}]; g != nil && g.policy == p.Name {
+			g.setAside = e.keyRecordsFor(p)
+			e.updateFootprint(g)
+		}
 	}
 }
 
@@ -246,25 +313,31 @@ func (e *boundEngine) footprintOf(g *recordGroup) bytesByPurpose {
 	ofCounts := g.bytes - g.operatorBytes
 	ofNewKeys := min(ofCounts, g.baseBytes)
 	footprint := bytesByPurpose{forNewKey: ofNewKeys, forKnownKey: ofCounts - ofNewKeys, forOperator: g.operatorBytes}
+	// The budgets and the ended periods of keys with a record take the room that the records have set aside.
+	withRecord, keyLen := min(g.budgetsWithRecord.records, g.setAside.records), g.budgetsWithRecord.meanKeyLen()
+	footprint[forNewKey] -= withRecord * (budgetBytes + tableKeyBytes(keyLen))
 	if g.keepsPeriods {
-		// Each budget becomes an ended period when its window ends, and then replaces the oldest period that is stored now.
-		footprint[forNewKey] += max(0, bytesOfPeriods(g.budgets.records, g.budgets.keyBytes)-g.periodBytes)
+		// Each other budget becomes an ended period when its window ends, and then replaces the oldest period that is stored now.
+		needed := bytesOfPeriods(g.budgets.records-withRecord, g.budgets.keyBytes-withRecord*keyLen)
+		setAside := g.setAside.records * bytesOfOwnPeriods(g.setAside.meanKeyLen())
+		footprint[forNewKey] += max(needed, g.periodBytes-setAside) - g.periodBytes
 	}
 	if g.keyRecords.records == 0 {
 		return footprint
 	}
 	if p := e.m.lookUpPolicy([]byte(g.policy)); p != nil {
-		// A key with a record always has room for its counts. The group does not know which keys have their counts already.
-		footprint[forOperator] += g.keyRecords.records * e.bytesOfCounts(p, g.keyRecords.keyBytes/g.keyRecords.records)
+		// A key with a record always has room for its counts. Those other than budgets are counted a second time when they exist.
+		footprint[forOperator] += g.keyRecords.records * e.bytesOfCounts(p, g.keyRecords.meanKeyLen())
 	}
 	return footprint
 }
 
-// bytesOfCounts returns the room that a key needs under the policy p and its further windows. keyLen includes the policy's ID.
+// bytesOfCounts returns the room that a key with a record needs under the policy p and its further windows. keyLen includes
+// the policy's ID.
 func (e *boundEngine) bytesOfCounts(p *policyState, keyLen int) int {
-	bytes := p.bytesOfCount(keyLen)
+	bytes := p.bytesSetAside(keyLen)
 	for _, window := range p.windowsOf(e.m.lookUpPolicy) {
-		bytes += window.bytesOfCount(keyLen)
+		bytes += window.bytesSetAside(keyLen)
 	}
 	return bytes
 }
@@ -279,6 +352,7 @@ func (e *boundEngine) measure() {
 	if e.computedFor != e.currentInputs() {
 		e.recomputeFootprints()
 	}
+	e.repayPaidReserve()
 }
 
 // measureLoaded is like measure, for a machine whose policies and records have just been loaded.
@@ -294,15 +368,39 @@ func (e *boundEngine) currentInputs() footprintInputs {
 // recomputeFootprints computes the footprints anew from the groups.
 func (e *boundEngine) recomputeFootprints() {
 	e.computedFor = e.currentInputs()
-	clear(e.footprints.byPolicy)
-	e.footprints = policyFootprints{byPolicy: e.footprints.byPolicy}
+	f := &e.footprints
+	clear(f.byPolicy)
+	f.total, f.excess = 0, 0
 	for use, part := range partsByPurpose {
-		e.footprints.guaranteed[use] = e.percent(part.guaranteed) / max(1, e.m.policies.Len())
+		f.guaranteed[use] = e.percent(part.guaranteed) / (e.m.policies.Len() + 1)
 	}
 	for id, g := range e.groups { // any order: the results are sums
 		e.findPolicy(id, g)
 		e.updateFootprint(g)
 	}
+	f.sumPaidBytes()
+}
+
+// recountPolicies recomputes what the engine derives from the records of the policies, after they were loaded.
+func (e *boundEngine) recountPolicies() {
+	f := &e.footprints
+	f.definitions = e.bytesOfKind[recordPolicyVersion]
+	clear(f.paid.levels)
+	for _, p := range cow.All(e.m.policies) { // any order: the results are a sum and a map
+		f.definitions += p.definitionBytes
+		if p.paidLevel > 0 {
+			f.paid.levels[p.Name] = p.paidLevel
+		}
+	}
+}
+
+// countDefinition must be called when the definition of a policy has grown by the given bytes, which may be negative.
+func (e *boundEngine) countDefinition(bytes int) { e.footprints.definitions += bytes }
+
+// forgetPolicy must be called when the record of a policy is removed.
+func (e *boundEngine) forgetPolicy(p *policyState) {
+	e.countDefinition(-p.definitionBytes)
+	delete(e.footprints.paid.levels, p.Name)
 }
 
 // currentCaller returns the caller of the command that is being executed.
@@ -315,7 +413,7 @@ func (e *boundEngine) beginOperatorChange() { e.isOperatorChange = true }
 func (e *boundEngine) endCommand() *bound.Error {
 	e.measure()
 	reached := e.reached
-	e.reached, e.isOperatorChange = nil, false
+	e.reached, e.isOperatorChange, e.isTopUp = nil, false, false
 	return reached
 }
 
@@ -335,7 +433,7 @@ func (e *boundEngine) bytesOfLedgers() int {
 // forView returns the engine of a View, which knows the room of the policies.
 func (e *boundEngine) forView() boundEngine {
 	footprints := e.footprints
-	footprints.byPolicy = maps.Clone(footprints.byPolicy)
+	footprints.byPolicy, footprints.paid.levels = maps.Clone(footprints.byPolicy), maps.Clone(footprints.paid.levels)
 	return boundEngine{footprints: footprints}
 }
 
@@ -345,10 +443,12 @@ func (e *boundEngine) shareFootprints(view *boundEngine) { e.footprints = view.f
 // checkUsage returns an error if the sums do not match the records.
 func (e *boundEngine) checkUsage() error {
 	want := newBoundEngine(e.m)
+	want.recountPolicies()
 	want.recomputeFootprints()
 	for _, t := range e.m.tables {
 		t.countAll(&e.m.state, &want)
 	}
+	want.footprints.sumPaidBytes()
 	var errs []error
 	if e.bytesOfKind != want.bytesOfKind {
 		errs = append(errs, fmt.Errorf("the tables are counted with %v bytes, and their records make %v", e.bytesOfKind, want.bytesOfKind))
@@ -364,77 +464,6 @@ func (e *boundEngine) checkUsage() error {
 			e.reserve.all, e.ended.all, want.reserve.all, want.ended.all))
 	}
 	return errors.Join(errs...)
-}
-
-// StateUsage describes the size of the state. All numbers are bytes, by the estimates that all replicas share.
-type StateUsage struct {
-	// MaxBytes is Settings.MaxStateBytes. Used includes the room that is set aside for the counts of keys with a record, and for
-	// ended periods.
-	MaxBytes, Used int
-	// PolicyGuaranteed is what each policy may take for new keys, whatever the others have.
-	PolicyGuaranteed int
-	// Users lists the listedUsers largest policies and as many callers, largest first.
-	Users []StateUser
-}
-
-// listedUsers is the number of policies, and of callers, in StateUsage.Users.
-const listedUsers = 3
-
-// A StateUser is a policy or a caller that has records.
-type StateUser struct {
-	Name     string
-	IsCaller bool
-	Bytes    int
-	// Room is how much more the user may take for the kind of record for which it has the least room.
-	Room int
-}
-
-// StateUsage returns the size of the state, which is zero before Bootstrap. It takes time in proportion to the number of
-// policies and callers that have records, and may run concurrently with itself.
-func (m *Machine) StateUsage() StateUsage { return m.bounds.describe() }
-
-// StateBytes returns StateUsage.Used in constant time.
-func (m *Machine) StateBytes() int { return m.bounds.used() }
-
-func (e *boundEngine) describe() StateUsage {
-	var policies, callers []StateUser
-	for name, footprint := range e.footprints.byPolicy { // any order: addIfLarge sorts
-		if name != "" {
-			policies = addIfLarge(policies, StateUser{Name: name, Bytes: footprint.sum()})
-		}
-	}
-	for caller, held := range e.reserve.all.Roots() {
-		callers = addIfLarge(callers, StateUser{Name: string(caller), IsCaller: true, Bytes: held})
-	}
-	for i := range policies {
-		name := policies[i].Name
-		policies[i].Room = min(e.roomOfPolicy(name, forNewKey), e.roomOfPolicy(name, forKnownKey), e.roomOfPolicy(name, forOperator))
-	}
-	for i := range callers {
-		caller := bound.Owner(callers[i].Name)
-		callers[i].Name, callers[i].Room = caller.String(), e.m.settings.MaxStateBytes
-		for kind := range e.reserve.byKind { // any order: the result is a minimum
-			callers[i].Room = min(callers[i].Room, e.roomInReserve(caller, kind))
-		}
-	}
-	users := append(policies, callers...)
-	slices.SortStableFunc(users, compareUsers)
-	return StateUsage{
-		MaxBytes: e.m.settings.MaxStateBytes, Used: e.used(), PolicyGuaranteed: e.footprints.guaranteed[forNewKey], Users: users,
-	}
-}
-
-// addIfLarge inserts u into a sorted list of the listedUsers largest users, if it is one of them.
-func addIfLarge(largest []StateUser, u StateUser) []StateUser {
-	i, _ := slices.BinarySearchFunc(largest, u, compareUsers)
-	if i == listedUsers {
-		return largest
-	}
-	return slices.Insert(largest[:min(len(largest), listedUsers-1)], i, u)
-}
-
-func compareUsers(a, b StateUser) int {
-	return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), cmp.Compare(a.Name, b.Name))
 }
 
 // HasRoomForView reports whether the open views keep little memory alive. Each view can come to need as much memory as the whole

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"fmt"
+
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
@@ -10,15 +12,27 @@ const StateBound bound.Name = "state_bytes"
 
 // These are the parts of the maximum state size, in percent. Changing them changes the results of log entries.
 const (
-	// guaranteedPercent is divided equally among all policies; see partsByPurpose.
-	guaranteedPercent = 20
-	// commonPercent is for what policies take beyond their guaranteed parts. They divide it by the rule of package bound.
-	commonPercent = 50
-	// reservePercent and endedPercent are the sizes of partReserve and partEnded, which the callers divide by the same rule.
-	reservePercent = 18
-	endedPercent   = 6
-	sketchPercent  = 6
+	// guaranteedPercent is divided equally among the policies; see partsByPurpose.
+	guaranteedPercent = 6
+	// definitionsPercent is the guaranteed part of the definitions of all policies, but at least minDefinitionBytes.
+	definitionsPercent = 1
+	// commonPercent is for what policies and their definitions take beyond their guaranteed parts; see policyFactor.
+	commonPercent = 66
+	// paidPercent is the reserve for plans and payments; see bounds_paid.go.
+	paidPercent = 10
+	// reservePercent and endedPercent are the sizes of partReserve and partEnded, which the callers divide by the rule of package bound.
+	reservePercent = 12
+	endedPercent   = 2
+	sketchPercent  = 3
 )
+
+// policyFactor is the factor of the dynamic threshold by which the policies divide the common part and the reserve for plans and
+// payments. It applies to the sum of a policy's records, so a policy can take at most nine tenths of what the others leave.
+const policyFactor bound.Factor = 9
+
+// minDefinitionBytes lets even the smallest cluster have a few hundred policies. It is a part of the memory that a node needs
+// without any state.
+const minDefinitionBytes = 1 << 20
 
 // A purpose is what a policy needs room for. The bytes of a policy are counted for each purpose separately, so that a flood of one kind
 // leaves room for the others.
@@ -36,18 +50,19 @@ type bytesByPurpose [numPurposes]int
 
 func (b bytesByPurpose) sum() int { return b[forNewKey] + b[forKnownKey] + b[forOperator] }
 
-// partsByPurpose has two percentages of the maximum state size for each purpose. guaranteed is divided equally among all policies, and a
-// policy within its guaranteed part has room whatever the others do. Beyond its guaranteed part, a policy has room until all policies
-// together have filled the common part up to common.
+// partsByPurpose has two percentages of the maximum state size for each purpose. guaranteed is divided equally among all policies and
+// one that may be added later. A policy within its guaranteed part has room whatever the others do, unless several policies were
+// added and filled after the common part was full. Beyond its guaranteed part, a policy has room until all policies together have
+// filled the common part up to common.
 var partsByPurpose = [numPurposes]struct{ guaranteed, common int }{
-	forNewKey:   {guaranteedPercent - 6, commonPercent - 10},
-	forKnownKey: {3, commonPercent - 5},
-	forOperator: {3, commonPercent},
+	forNewKey:   {guaranteedPercent - 3, commonPercent - 2},
+	forKnownKey: {2, commonPercent},
+	forOperator: {1, commonPercent},
 }
 
 // applicationReservePercent is how much of the reserve may be filled by commands other than an operator's changes, in percent of
 // the maximum state size.
-const applicationReservePercent = 16
+const applicationReservePercent = reservePercent - 1
 
 // ownerBytes is the memory that the machine needs for each caller that has records. A region can invent any number of callers.
 const ownerBytes = 256
@@ -59,32 +74,67 @@ func (e *boundEngine) percent(n int) int {
 
 // roomOfPolicy returns how many more bytes the named policy may take for a purpose. It may run concurrently with itself.
 func (e *boundEngine) roomOfPolicy(policy string, use purpose) int {
-	f := &e.footprints
-	held := f.byPolicy[policy]
-	room := max(0, f.guaranteed[use]-held[use]) + e.roomInCommonPart(held, use)
-	if use == forNewKey {
-		// The policies may hold more than the present guaranteed parts and the common part allow, because the guaranteed parts shrink with
-		// each new policy.
-		room = max(0, min(room, e.percent(guaranteedPercent+commonPercent)-f.total))
+	if e.isPaid(use) {
+		return e.roomOutsidePaidReserve(policy, use) + e.roomInPaidReserve(policy)
 	}
-	if e.isOperatorChange { // A top-up may need the first record of its key.
-		room = max(room, e.roomInCommonPart(held, forOperator))
-	}
-	return room
+	return e.roomOutsidePaidReserve(policy, use)
 }
 
-// roomInCommonPart returns how much of the common part a policy that holds the given bytes may still take for a purpose.
-func (e *boundEngine) roomInCommonPart(held bytesByPurpose, use purpose) int {
-	return bound.Room(max(0, held[use]-e.footprints.guaranteed[use]), e.percent(partsByPurpose[use].common)-e.footprints.excess)
+// roomOutsidePaidReserve returns how many more bytes the named policy may take of its guaranteed part and of the common part.
+func (e *boundEngine) roomOutsidePaidReserve(policy string, use purpose) int {
+	f := &e.footprints
+	held := f.byPolicy[policy]
+	room := max(0, f.guaranteed[use]-held[use])
+	if e.isOperatorChange {
+		use = forOperator
+	}
+	room += e.roomInCommonPart(f.excessOf(held), use)
+	if use != forNewKey {
+		return room
+	}
+	// The policies may hold more than the present guaranteed parts and the common part allow, because the guaranteed parts shrink with
+	// each new policy.
+	return max(0, min(room, e.percent(guaranteedPercent+commonPercent)-(f.total+e.excessOfDefinitions()-f.paid.used)))
+}
+
+// roomInCommonPart returns how much of the common part an owner that holds the given bytes of it may still take for a purpose.
+func (e *boundEngine) roomInCommonPart(held int, use purpose) int {
+	used := e.footprints.excess + e.excessOfDefinitions() - e.footprints.paid.used
+	return policyFactor.Room(held, e.percent(partsByPurpose[use].common)-used)
 }
 
 // checkRoomOfPolicy returns an error that wraps ErrExhausted unless the named policy may take the given bytes, which may be
 // negative.
 func (e *boundEngine) checkRoomOfPolicy(policy string, use purpose, bytes int) error {
-	if bytes <= e.roomOfPolicy(policy, use) {
+	if bytes > e.roomOfPolicy(policy, use) {
+		return e.refuse(policyOwner(policy), e.footprints.byPolicy[policy].sum())
+	}
+	if e.isPaid(use) && bytes > e.roomOutsidePaidReserve(policy, use) {
+		e.beginDrawingOnPaidReserve(policy)
+	}
+	return nil
+}
+
+// guaranteedForDefinitions returns what the definitions of all policies may take, whatever the records of keys do.
+func (e *boundEngine) guaranteedForDefinitions() int {
+	// The history has a bound of its own, and must not take the room of a new policy.
+	return max(minDefinitionBytes, e.percent(definitionsPercent)) + min(e.bytesOfKind[recordPolicyVersion], e.percent(historyPercent))
+}
+
+// excessOfDefinitions returns how much of the common part the definitions take. They count as one owner, because whoever may define
+// policies can invent any number of them.
+func (e *boundEngine) excessOfDefinitions() int {
+	return max(0, e.footprints.definitions-e.guaranteedForDefinitions())
+}
+
+// checkRoomForDefinitions returns an error that wraps ErrExhausted unless the definitions of the policies may grow by the given
+// bytes, which may be negative. It may run concurrently with itself.
+func (e *boundEngine) checkRoomForDefinitions(bytes int) error {
+	held := e.footprints.definitions
+	if bytes <= max(0, e.guaranteedForDefinitions()-held)+e.roomInCommonPart(e.excessOfDefinitions(), forOperator) {
 		return nil
 	}
-	return e.refuse(policyOwner(policy), e.footprints.byPolicy[policy].sum())
+	return fmt.Errorf("put: there is no room for %d more bytes of definitions: %w", bytes, e.newRefusal(definitionsOwner, held))
 }
 
 // checkRoomForCounts is like checkRoomOfPolicy for the counts of n new keys under p, which are as long as key.
@@ -158,14 +208,21 @@ func (e *boundEngine) bytesForSketches() int { return e.percent(sketchPercent) }
 
 // refuse returns the error for an owner that has no more room, and keeps it for Result.Reached.
 func (e *boundEngine) refuse(owner bound.Owner, held int) error {
-	e.reached = &bound.Error{Bound: StateBound, Owner: owner, Held: held, Used: e.used(), Limit: e.m.settings.MaxStateBytes}
+	e.reached = e.newRefusal(owner, held)
 	return e.reached
+}
+
+func (e *boundEngine) newRefusal(owner bound.Owner, held int) *bound.Error {
+	return &bound.Error{Bound: StateBound, Owner: owner, Held: held, Used: e.used(), Limit: e.m.settings.MaxStateBytes}
 }
 
 // used returns the bytes that count against the maximum state size.
 func (e *boundEngine) used() int {
-	return e.footprints.total + e.reserve.all.Used() + e.ended.all.Used() + e.bytesOfKind[recordSketchPage]
+	return e.footprints.total + e.footprints.definitions + e.reserve.all.Used() + e.ended.all.Used() + e.bytesOfKind[recordSketchPage]
 }
+
+// definitionsOwner is the name under which the definitions of all policies appear as an owner in errors.
+const definitionsOwner bound.Owner = "the set of policies"
 
 // policyOwner returns the name under which a policy appears as an owner in errors and reports.
 func policyOwner(name string) bound.Owner { return bound.Owner("policy " + name) }

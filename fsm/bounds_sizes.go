@@ -15,7 +15,7 @@ import (
 
 // These are the fixed sizes of the records of keys.
 const (
-	budgetBytes      = 248
+	budgetBytes      = 136
 	rateStateBytes   = 104
 	accountBytes     = 224
 	pendingKeyBytes  = 384 + rateStateBytes // The key gets a rate state when its units are charged.
@@ -23,7 +23,7 @@ const (
 	sharedLimitBytes = 384
 	penaltyBytes     = 88
 	pauseBytes       = 72
-	periodBytes      = 104 + endedPeriodBytes
+	periodsBytes     = 80
 	keyRecordBytes   = 112
 	referenceBytes   = 200
 	delegationBytes  = 256
@@ -33,12 +33,16 @@ const (
 
 // These are the sizes of the parts of those records.
 const (
+	// leaseStateBytes is for a budget that has holders, or had some in its previous window.
+	leaseStateBytes = 96
 	// holderBytes is for each holder of a ledger but the first, and termBytes is for each leaseTerm.
 	holderBytes, termBytes = 128, 40
 	shareHolderBytes       = 224
 	awaitedHolderBytes     = 48
+	correctionsBytes       = 48
 	assumptionBytes        = 96
-	endedPeriodBytes       = 112
+	// periodEndsBytes and endedPeriodBytes are for the usual encodings of a keyPeriods without periods, and of each period.
+	periodEndsBytes, endedPeriodBytes = 16, 40
 	// historyBytes and historyEntryBytes are for a sliding window, which always counts as having minHistory entries.
 	historyBytes, historyEntryBytes = 64, 32
 	minHistory                      = 8
@@ -69,6 +73,49 @@ const (
 	decisionBytes = 64
 )
 
+// These are the sizes of the definition of a policy, and of its parts.
+const (
+	definitionBytes, ruleBytes, descriptorEntryBytes, namedSizeBytes = 512, 192, 48, 96
+	// The remaining sizes are for what a node derives from a definition that is in force. They include the node's copies outside the
+	// state machine.
+	policyStateBytes, ruleIndexBytes, sizeIndexBytes = 3072, 384, 1280
+	// textCopies is how often a node keeps each text of a definition.
+	textCopies = 3
+)
+
+// sizeOfDefinition returns the memory of a policy and its encoding.
+func sizeOfDefinition(p *policy.Policy) int {
+	bytes, text := definitionBytes, len(p.Name)+len(p.Description)+len(p.Counter)+len(p.Then)
+	for _, sizes := range [...]policy.Sizes{p.Plans, p.Patterns} {
+		for name := range sizes { // any order: the results are sums
+			bytes, text = bytes+namedSizeBytes, text+len(name)
+		}
+	}
+	for i := range p.Rules {
+		r := &p.Rules[i]
+		bytes += ruleBytes + (len(r.Descriptor)+len(r.Replaces))*descriptorEntryBytes
+		text += len(r.Policy) + len(r.Plan) + len(r.Metadata) + len(r.Name)
+		for _, entry := range r.Descriptor {
+			text += len(entry.Key) + len(entry.Value)
+		}
+		for _, name := range r.Replaces {
+			text += len(name)
+		}
+	}
+	for i := range p.Windows {
+		bytes += sizeOfDefinition(&p.Windows[i])
+	}
+	if p.Fallback != nil {
+		bytes += sizeOfDefinition(p.Fallback)
+	}
+	return bytes + textCopies*text
+}
+
+// sizeInForce returns the memory of a policy that is in force, without that of its derived policies.
+func sizeInForce(p *policy.Policy) int {
+	return sizeOfDefinition(p) + policyStateBytes + len(p.Rules)*ruleIndexBytes + (len(p.Plans)+len(p.Patterns))*sizeIndexBytes
+}
+
 // policyIDLen is the length of the policy-owned ID at the start of a table key.
 const policyIDLen = 4
 
@@ -78,7 +125,20 @@ func tableKeyBytes(length int) int { return length * 3 / 2 }
 // bytesOfPeriods returns the room that the given number of budgets need for their ended periods. keyBytes is the total length of their
 // table keys. Other keys may be used in each window, so each kept period may need a record of its own.
 func bytesOfPeriods(budgets, keyBytes int) int {
-	return keptPeriods * (budgets*periodBytes + tableKeyBytes(keyBytes))
+	return keptPeriods * (budgets*(periodsBytes+periodEndsBytes+endedPeriodBytes) + tableKeyBytes(keyBytes))
+}
+
+// bytesOfOwnPeriods returns the room for the ended periods of one key that is used in every window, and so has them in one record.
+func bytesOfOwnPeriods(keyLen int) int {
+	return periodsBytes + periodEndsBytes + keptPeriods*endedPeriodBytes + tableKeyBytes(keyLen)
+}
+
+// bytesSetAside returns the room that is set aside under p for a key with a record. keyLen is the length of its table key.
+func (p *policyState) bytesSetAside(keyLen int) int {
+	if p.keepsPeriods() && !p.inherited {
+		return budgetBytes + tableKeyBytes(keyLen) + bytesOfOwnPeriods(keyLen)
+	}
+	return p.bytesOfCount(keyLen)
 }
 
 // bytesOfCount returns the room that one key needs under p, without further windows. keyLen is the length of its table key.
@@ -135,10 +195,15 @@ func sizeOfHistory(s *strategy.State) int {
 	return 0
 }
 
-// size leaves out the budget's corrections and its recall, because nobody can be refused for them. They add at most a third
-// to the budget's memory.
+// size leaves out the budget's recall, because nobody can be refused for it.
 func (b *budget) size(string) int {
 	bytes := budgetBytes + sizeOfHolders(&b.Ledger)
+	if b.HasLeaseState() {
+		bytes += leaseStateBytes
+	}
+	if b.stored() != (storedCorrections{}) {
+		bytes += correctionsBytes
+	}
 	if a := b.assumed(); a != nil {
 		bytes += assumptionBytes + (len(a.writtenOff)+len(a.regions))*awaitedHolderBytes
 	}
@@ -164,15 +229,7 @@ func (c *sharedLimit) size(string) int {
 
 func (*penalty) size(string) int { return penaltyBytes }
 
-func (h *storedPeriods) size(string) int {
-	bytes := periodBytes - endedPeriodBytes
-	for _, x := range h.ended {
-		if x != nil {
-			bytes += endedPeriodBytes + len(x.awaited)*awaitedHolderBytes
-		}
-	}
-	return bytes
-}
+func (x *storedPeriods) size(string) int { return periodsBytes + len(x.encoded) }
 
 func (*sketchPage) size(string) int { return sketchPageBytes }
 

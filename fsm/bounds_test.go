@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -71,19 +72,22 @@ func leaseOf(edges int) func(who, key string, i int) Command {
 }
 
 const (
-	floodedWindow = "limit: 1000000, period: 1h, maxKeys: 50000000"
-	floodedGCRA   = "strategy: gcra, limit: 1000000, period: 100d, maxKeys: 50000000"
-	floodedLock   = "concurrency: {limit: 10, perKey: true}, maxKeys: 50000000"
+	floodedWindow = "limit: 1000000, period: 1h"
+	floodedGCRA   = "strategy: gcra, limit: 1000000, period: 100d"
+	floodedLock   = "concurrency: {limit: 10, perKey: true}"
 )
 
 var floods = []flood{
 	{name: "fixed windows", policy: floodedWindow, command: checkOf},
-	{name: "months", policy: "limit: 10, period: month, maxKeys: 50000000", command: checkOf},
+	{name: "months", policy: "limit: 10, period: month", command: checkOf},
 	{name: "rate states", policy: floodedGCRA, command: checkOf},
-	{name: "sliding logs", policy: "strategy: slidingWindowLog, limit: 10, period: 1h, maxKeys: 50000000", command: checkOf},
-	{name: "tenants", policy: "limit: 100000000, period: 1h, fairShare: true, maxKeys: 50000000", command: checkOf},
-	{name: "blocks", policy: "limit: 1, period: 1h, blockFor: 1h, maxKeys: 50000000", command: func(who, key string, _ int) Command {
+	{name: "sliding logs", policy: "strategy: slidingWindowLog, limit: 10, period: 1h", command: checkOf},
+	{name: "tenants", policy: "limit: 100000000, period: 1h, fairShare: true", command: checkOf},
+	{name: "blocks", policy: "limit: 1, period: 1h, blockFor: 1h", command: func(who, key string, _ int) Command {
 		return NewCheck(who, 1, key, key)
+	}},
+	{name: "pauses", policy: floodedWindow, command: func(who, key string, _ int) Command {
+		return &PauseKey{Policy: who, Key: key, Duration: MaxPause}
 	}},
 	{name: "leases", policy: floodedWindow, command: leaseOf(20)},
 	{name: "leases of pending units", policy: floodedGCRA, command: leaseOf(2)},
@@ -119,6 +123,11 @@ var floods = []flood{
 	{name: "refunds", ofCaller: true, policy: floodedWindow + ", applicationRefunds: true", command: func(who, key string, _ int) Command {
 		return &AdjustKey{Policy: who, Key: key, Kind: Refund, Amount: 1, Reference: key, ByApplication: true}
 	}},
+}
+
+// floodNamed returns an element of floods.
+func floodNamed(name string) *flood {
+	return &floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == name })]
 }
 
 // floodKey returns the i-th key with the given length.
@@ -175,7 +184,7 @@ func TestFloodsStayWithinTheMaxStateSize(t *testing.T) {
 				owner = "shop"
 			}
 			usage := j.m.StateUsage()
-			if refusal.Owner != owner || refusal.Bound != StateBound || usage.Used > maxStateSize || usage.Used < maxStateSize/12 {
+			if refusal.Owner != owner || refusal.Bound != StateBound || usage.Used > maxStateSize || usage.Used < maxStateSize/14 {
 				t.Fatalf("after %d commands the refusal is %+v, and the state %+v", accepted, refusal, usage)
 			}
 			isFull := func(u StateUser) bool { return u.Name == "shop" && u.IsCaller == f.ofCaller && u.Room < 2<<10 }
@@ -186,7 +195,7 @@ func TestFloodsStayWithinTheMaxStateSize(t *testing.T) {
 			if got := j.m.StateUsage(); !reflect.DeepEqual(got, usage) {
 				t.Errorf("after a restart the state is %+v, and before it was %+v", got, usage)
 			}
-			if others, _ := f.run(j, "search", MaxKeyLen, 5); others < accepted/8 {
+			if others, _ := f.run(j, "search", MaxKeyLen, 5); others < accepted/10 {
 				t.Errorf("the flood took %d records, and left %d for others", accepted, others)
 			}
 			j.must(SetBounds{4 * maxStateSize})
@@ -198,7 +207,7 @@ func TestFloodsStayWithinTheMaxStateSize(t *testing.T) {
 				j.now += 40 * dayMillis
 				j.sweepAll()
 			}
-			if usage := j.m.StateUsage(); usage.Used != 0 || len(usage.Users) > 0 {
+			if usage := j.m.StateUsage(); usage.Used != j.m.bounds.bytesOfKind[recordPolicyVersion] || len(usage.Users) > 0 {
 				t.Errorf("after all records have expired, the state is %+v", usage)
 			}
 		})
@@ -234,7 +243,7 @@ func floodAll(t *testing.T, maxStateSize int) *journal {
 }
 
 func TestFloodsUnderManyPoliciesLeaveRoomForOthers(t *testing.T) {
-	const maxStateSize = 3 << 20
+	const maxStateSize = 9 << 20
 	j := floodAll(t, maxStateSize)
 	usage := j.m.StateUsage()
 	want := usage.PolicyGuaranteed / j.m.lookUpPolicy([]byte("bank")).bytesOfCount(policyIDLen+12)
@@ -255,7 +264,7 @@ func TestNewPoliciesDoNotRaiseTheMaxStateSize(t *testing.T) {
 		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {%s, onMaxKeys: deny}", name, floodedWindow))})
 		fillPolicy(j, name)
 	}
-	if used := j.m.StateBytes(); used > maxStateSize/100*(guaranteedPercent+commonPercent+1) {
+	if used := j.m.bounds.footprints.total; used > maxStateSize/100*(guaranteedPercent+commonPercent+1) {
 		t.Errorf("the keys take %d of %d bytes", used, maxStateSize)
 	}
 }
@@ -268,7 +277,7 @@ func TestOperatorsChangesGoOnAtTheMaxStateSize(t *testing.T) {
 		&AdjustKey{Policy: "p0", Key: floodKey(0, 100), Kind: Refund, Amount: 1, Reference: "refund"},
 	} {
 		// Without authentication, the operator is the same caller as the flood.
-		floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == "responses" })].run(j, "p0", 100, 20)
+		floodNamed("responses").run(j, "p0", 100, 20)
 		j.must(OnBehalfOf("p0", &Idempotent{Key: idOf("operator", i), Command: c}))
 	}
 	j.must(Policies{Put: policiesOfFile(t, "  new: {"+floodedWindow+"}")})
@@ -288,21 +297,18 @@ func TestLargestPolicyKeepsTheRoomOfEachPurpose(t *testing.T) {
 	}
 	leases.run(j, "b", 12, 1)
 	j.must(&SetKeys{Policy: "a", Changes: []KeyChange{{Key: "new", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}}})
-	if err := j.must(leaseOf(1)("a", floodKey(0, 12), 500)).Leases[0].Err; err != nil {
-		t.Errorf("the first lease of a known key, which takes no memory: %v", err)
+	if d := j.must(NewCheck("a", 1, floodKey(500, 12))).Decisions[0]; !d.Allowed || d.Overflow {
+		t.Errorf("a known key without a lease gets %+v", d)
 	}
 }
 
 // TestFullPolicyKeepsItsBlocksAndItsOperators takes all other room from a policy that has filled its own room for keys.
 func TestFullPolicyKeepsItsBlocksAndItsOperators(t *testing.T) {
-	named := func(name string) *flood {
-		return &floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == name })]
-	}
 	for name, attack := range map[string]func(j *journal){
 		"floods of every purpose": func(j *journal) {
 			for _, kind := range []string{"fixed windows", "blocks", "leases", "key records"} {
 				for i := range 4 {
-					named(kind).run(j, fmt.Sprint("p", i), 12, 20)
+					floodNamed(kind).run(j, fmt.Sprint("p", i), 12, 20)
 				}
 			}
 		},
@@ -313,13 +319,13 @@ func TestFullPolicyKeepsItsBlocksAndItsOperators(t *testing.T) {
 			}
 		},
 		"a lower budget": func(j *journal) {
-			named("responses").run(j, "p0", 12, 20)
+			floodNamed("responses").run(j, "p0", 12, 20)
 			j.must(SetBounds{512 << 10})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			j := floods[0].start(t, 2<<20, "p0", "p1", "p2", "p3")
-			j.must(Policies{Put: policiesOfFile(t, "  login: {"+named("blocks").policy+"}")})
+			j.must(Policies{Put: policiesOfFile(t, "  login: {"+floodNamed("blocks").policy+"}")})
 			fillPolicy(j, "login")
 			attack(j)
 			known := floodKey(0, 12)
@@ -369,7 +375,7 @@ func TestExhaustedCallerCanRenewSettleAndRelease(t *testing.T) {
 }
 
 func TestOneKindOfRecordLeavesItsCallerRoomForOthers(t *testing.T) {
-	f := &floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == "refunds" })]
+	f := floodNamed("refunds")
 	j := f.start(t, 512<<10, "shop")
 	f.run(j, "shop", 10, 20)
 	for i := range 10 {
@@ -469,7 +475,7 @@ func TestViewsThatKeepMuchMemoryAliveLeaveNoRoomForAnother(t *testing.T) {
 }
 
 func TestOneLargeResponseCannotTakeThePartOfOthers(t *testing.T) {
-	j := newJournal(t, withMaxStateSize(64<<10), fixed("p", 1000, 60_000))
+	j := newJournal(t, withMaxStateSize(94<<10), fixed("p", 1000, 60_000))
 	check := func(keys int) error {
 		c := &Idempotent{Key: idOf("shop", keys), Command: NewCheck("p", 1, make([]string, keys)...)}
 		return j.apply(OnBehalfOf("shop", c)).Results[0].Err
@@ -483,7 +489,7 @@ func TestOneLargeResponseCannotTakeThePartOfOthers(t *testing.T) {
 }
 
 func TestTombstonesReplaceOnlyThoseOfTheirCaller(t *testing.T) {
-	j := newJournal(t, withMaxStateSize(39_500))
+	j := newJournal(t, withMaxStateSize(118_500))
 	release := func(who string, i int) { j.apply(OnBehalfOf(bound.Owner(who), ReleaseTicket{idOf(who, i)})) }
 	release("search", 0)
 	for i := range 20 {
@@ -514,26 +520,38 @@ func TestSizingGuideNamesTheKeysThatFit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	rows := regexp.MustCompile(`(?m)^\| ([\d,]+) \| (\d+) GiB \| (\d+) MiB \|`).FindAllStringSubmatch(string(page), -1)
+	rows := regexp.MustCompile(`(?m)^\| (1|3 or 5) \| (\d+) GiB \| ([\d,]+) \| ([\d,]+) \| ([\d,]+) \| (\d+) MiB \|`).
+		FindAllStringSubmatch(string(page), -1)
 	if len(rows) == 0 {
 		t.Fatal("the sizing guide has no table of keys and memory")
 	}
-	// The guide does not know the number of policies, so it does not count on a guaranteed part.
-	const scaledMaxSize, keyLen = 8 << 20, 15
-	fixedWindows := &flood{policy: floodedWindow, command: checkOf}
-	var names []string
-	for i := range 200 {
-		names = append(names, fmt.Sprint("p", i))
-	}
-	accepted, _ := fixedWindows.run(fixedWindows.start(t, scaledMaxSize, names...), "p0", keyLen, 50)
-	for _, row := range rows {
-		var keys, gibibytes, mebibytes int64
-		if _, err := fmt.Sscan(strings.ReplaceAll(strings.Join(row[1:], " "), ",", ""), &keys, &gibibytes, &mebibytes); err != nil {
-			t.Fatal(err)
+	const scaledMaxSize, keyLen = 4 << 20, 15
+	var accepted []int64
+	for _, f := range []*flood{
+		floodNamed("fixed windows"), {policy: monthlyPlans, command: checkOf}, {policy: monthlyPlans, command: planOf},
+	} {
+		// The guide does not know the number of policies, so it hardly counts on a guaranteed part.
+		var names []string
+		for i := range 20 {
+			names = append(names, fmt.Sprint("p", i))
 		}
-		maxSize := capacity.MaxStateSizeFor(gibibytes << 30)
-		if fit := int64(accepted) * maxSize / scaledMaxSize; maxSize != mebibytes<<20 || keys > fit || keys < fit*9/10 {
-			t.Errorf("the guide has the row %q, but the maximum size is %d MiB, and %d keys fit", row[0], maxSize>>20, fit)
+		keys, _ := f.run(f.start(t, scaledMaxSize, names...), "p0", keyLen, 50)
+		accepted = append(accepted, int64(keys))
+	}
+	for _, row := range rows {
+		var numbers [5]int64
+		for i := range numbers {
+			numbers[i], _ = strconv.ParseInt(strings.ReplaceAll(row[2+i], ",", ""), 10, 64) // The pattern has matched digits.
+		}
+		layout := capacity.Replicated
+		if row[1] == "1" {
+			layout = capacity.SingleNode
+		}
+		maxSize := layout.MaxStateSizeFor(numbers[0] << 30)
+		for i, keys := range numbers[1:4] {
+			if fit := accepted[i] * maxSize / scaledMaxSize; maxSize != numbers[4]<<20 || keys > fit || keys < fit*9/10 {
+				t.Errorf("the row %[2]q has %[1]d keys, but %[3]d MiB have room for %[4]d", keys, row[0], maxSize>>20, fit)
+			}
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 // This file has the stages of a charging that apply policy.Policy.BlockFor.
 
 // hasExceededLimit reports whether a part is denied because of what its key has used. That is not so if the request has
-// lowered its own limit, or if the usage is a sketch's estimate.
+// lowered its own limit, or if the usage includes a sketch's estimate, for which the counter has given another reason.
 func (c *charging) hasExceededLimit(x *part) bool {
 	switch p := x.policy; {
 	case x.homeFinding == exceedsAttempts:

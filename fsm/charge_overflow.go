@@ -89,6 +89,12 @@ func (x *part) needsExactCount() bool {
 	return x.purpose == forReservation || x.policy.Overflow() == policy.Deny
 }
 
+// isOverCountedLimit reports whether a part is denied because the count of its key has reached the limit. That count may have
+// started from the sketch's estimate.
+func (x *part) isOverCountedLimit() bool {
+	return x.Reason == strategy.ReasonLimit || (x.Reason == strategy.ReasonTooManyKeys && x.room != overflows)
+}
+
 // markOverflow marks the decision of a part whose key overflows at now, on the cluster clock. If the
 // part needs an exact count, it gets a denial until the time at which a record would have been reset,
 // because other records probably expire within the same time.

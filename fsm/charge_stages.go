@@ -427,7 +427,7 @@ func (c *charging) completeDecisions() {
 		}
 		c.addBalance(x)
 		x.balance.IsDropped = x.owesCost() && x.room == overflows && !x.policy.sketchesOverflow()
-		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
+		if x.isOverCountedLimit() && x.limit.expiresAt != 0 {
 			c.shortenRetry(x)
 		}
 		if x.policy.NeverResets() || x.policy.notBefore >= escrow.NoEnd { // Only an operator ends that hold.

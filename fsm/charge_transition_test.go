@@ -90,7 +90,7 @@ func TestSketchedUsageOutlastsTheChange(t *testing.T) {
 	j.expectCheck("sketched", 1, strategy.ReasonTooManyKeys, false)
 	j.change(perMonth + ", maxKeys: 2, journal: true")
 	j.expectCheck("sketched", 100, strategy.ReasonNone, false)
-	j.expectCheck("sketched", 1, strategy.ReasonLimit, false)
+	j.expectCheck("sketched", 1, strategy.ReasonTooManyKeys, false)
 }
 
 // Free keys fill both limits of the policy, and the key "free" has room only under the policy's own limit.

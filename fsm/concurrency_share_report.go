@@ -184,7 +184,7 @@ func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *s
 	case c != nil:
 		return c, e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, shareHolderBytes+MaxEdgeIDLen)
 	case hasRecord:
-	case p.concurrency.sharedLimits >= int64(p.MaxKeys):
+	case p.concurrency.sharedLimits >= int64(p.KeyBound()):
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
 			p.concurrency.sharedLimits, p.Name, ErrExhausted)
 	}

@@ -207,7 +207,7 @@ func (ops delegator) findRoom(p *policyState, added []*policyState) bool {
 		}
 	}
 	bytes := len(added) * (delegationBytes + halfBytes + p.bytesOfCount(MaxKeyLen))
-	if records <= p.MaxKeys && (bytes == 0 || bytes <= m.bounds.roomOfPolicy(p.Name, forNewKey)) {
+	if records <= p.KeyBound() && (bytes == 0 || bytes <= m.bounds.roomOfPolicy(p.Name, forNewKey)) {
 		return true
 	}
 	m.markCrowded(p.Name)

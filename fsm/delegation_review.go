@@ -100,7 +100,7 @@ func (ops delegator) review() {
 func (ops delegator) isDue(d *delegation) bool {
 	m, p := ops.m, ops.m.lookUpPolicy([]byte(d.policy))
 	// After maxKeys was lowered, the homes return their keys, and get as many of them back as fit.
-	exceedsMaxKeys := p != nil && m.bounds.delegationsOf(d.policy) > p.MaxKeys
+	exceedsMaxKeys := p != nil && m.bounds.delegationsOf(d.policy) > p.KeyBound()
 	if !d.isActive() {
 		memory := sharedKeyMemory
 		if m.isCrowded(p) {

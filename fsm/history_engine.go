@@ -15,14 +15,15 @@ import (
 )
 
 // These constants bound the history of the policies. When a new version exceeds a bound, the oldest
-// versions are dropped. The newest one is kept even if it exceeds maxHistoryBytes alone, so that the
+// versions are dropped. The newest one is kept even if it exceeds the bytes alone, so that the
 // last change can be undone.
 const (
 	MaxHistoryVersions = 1000
-	maxHistoryBytes    = 64 << 20
-	// replacedOverhead and definitionOverhead are roughly the bytes of memory that a ReplacedPolicy and
-	// its definition take in addition to their encoding. They count against maxHistoryBytes.
-	replacedOverhead, definitionOverhead = 48, 512
+	// The versions may take maxHistoryBytes of memory, but at most historyPercent of the maximum state size.
+	maxHistoryBytes, historyPercent = 64 << 20, 1
+	// versionBytes is the memory of a PolicyVersion without Replaced, and replacedBytes is that of a ReplacedPolicy without its name
+	// and its definition.
+	versionBytes, replacedBytes = 256, 48
 )
 
 // historyEngine keeps the recent versions of the policies. A version stores only the definitions that
@@ -54,7 +55,7 @@ type PolicyVersion struct {
 	// immutable.
 	Replaced []ReplacedPolicy
 
-	// size is what Replaced counts against maxHistoryBytes. It is computed from Replaced.
+	// size is the memory of Replaced, which is more than that of its encoding. It is computed from Replaced.
 	size int
 }
 
@@ -98,6 +99,8 @@ var historyTable = tableSpec[PolicyVersion]{
 		}
 		return nil
 	},
+	size:             func(v *PolicyVersion, _ string) int { return versionBytes + v.size },
+	attribution:      func(*PolicyVersion) attribution { return attribution{part: partHistory} },
 	hooks:            hooks{ignoredByIdle: true, survivesRecovery: true},
 	omittedFromImage: true,
 }
@@ -149,11 +152,11 @@ func (e *historyEngine) addVersion(step uint64, before []ReplacedPolicy, inherit
 
 // dropOldest drops versions until the history is within its bounds or has only one version.
 func (e *historyEngine) dropOldest() {
-	all, bytes := e.list(), 0
+	all, bytes, maxBytes := e.list(), 0, min(maxHistoryBytes, e.m.bounds.percent(historyPercent))
 	for i := range all {
 		bytes += all[i].size
 	}
-	for ; len(all) > 1 && (len(all) > MaxHistoryVersions || bytes > maxHistoryBytes); all = all[1:] {
+	for ; len(all) > 1 && (len(all) > MaxHistoryVersions || bytes > maxBytes); all = all[1:] {
 		bytes -= all[0].size
 		cow.Delete(e.versions, numberKey(all[0].Version))
 	}
@@ -183,12 +186,10 @@ func (e *historyEngine) attribute(a *AuditRecord) {
 }
 
 func sizeOfReplaced(all []ReplacedPolicy) (size int) {
-	var b []byte
 	for i := range all {
-		b = appendReplaced(b[:0], &all[i])
-		size += len(b) + replacedOverhead
+		size += replacedBytes + len(all[i].Name)
 		if all[i].Before != nil {
-			size += definitionOverhead * (1 + len(all[i].Before.Windows))
+			size += sizeOfDefinition(&all[i].Before.Policy)
 		}
 	}
 	return size

@@ -115,8 +115,8 @@ func TestHistoryIsBoundedByCount(t *testing.T) {
 
 // The oldest versions make room for large ones, and the newest is kept whatever its size.
 func TestHistoryIsBoundedByBytes(t *testing.T) {
-	j := newJournal(t, DefaultSettings())
-	large := &PolicyDefinition{Policy: policy.Policy{Name: "p"}, message: policyMessage(strings.Repeat("r", 1<<20))}
+	j := newJournal(t, withMaxStateSize(100*maxHistoryBytes))
+	large := &PolicyDefinition{Policy: policy.Policy{Name: "p", Description: strings.Repeat("r", 1<<20/textCopies)}}
 	for _, step := range []struct {
 		mebibytes int
 		oldest    uint64

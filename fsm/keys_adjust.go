@@ -151,6 +151,9 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 	if c.isByStaff() {
 		ops.m.bounds.beginOperatorChange()
 	}
+	if c.Kind == TopUp {
+		ops.m.bounds.beginTopUp()
+	}
 	caller := ops.m.bounds.currentCaller()
 	ops.m.journal.begin(JournalCause{Kind: adjustmentKinds[c.Kind], Caller: caller, Reference: c.Reference, DrawnBy: p.Name})
 	switch {

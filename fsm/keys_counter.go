@@ -129,6 +129,7 @@ func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord
 		before[i] = ops.m.keys.limitOf(w, key, policy.Requested{}, ops.m.now)
 	}
 	ops.m.keys.store(p, key, r)
+	ops.m.ledgers.noteKeyRecord(p, key, ops.m.keys.stored(p, key) != nil)
 	for i, w := range windows {
 		if ops.m.keys.limitOf(w, key, policy.Requested{}, ops.m.now) != before[i] {
 			ops.m.keyCounterOf(w).limitChanged(w, key, &before[i])

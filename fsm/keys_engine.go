@@ -140,8 +140,13 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 		}
 		return 0
 	},
-	onRemove: func(m *Machine, r *storedKeyRecord) { m.keys.count(r, -1) },
-	image:    images[storedKeyRecord](func(img *Image) []KeyImage { return img.Keys }),
+	onRemoveKey: func(m *Machine, key string, r *storedKeyRecord) {
+		m.keys.count(r, -1)
+		if p := m.owner(r.policy); p != nil {
+			m.ledgers.noteKeyRecord(p, []byte(key[policyIDLen:]), false)
+		}
+	},
+	image: images[storedKeyRecord](func(img *Image) []KeyImage { return img.Keys }),
 	hooks: hooks{
 		ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true, survivesRecovery: true,
 		rebuild: func(m *Machine) { m.keys.recount() },

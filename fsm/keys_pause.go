@@ -162,7 +162,7 @@ func (e *keyEngine) checkRoomForPause(p *policyState, key []byte) error {
 		return nil
 	}
 	e.m.newKeys++ // This makes the sweep free more records.
-	if p.pauses >= p.MaxKeys {
+	if p.pauses >= p.KeyBound() {
 		return fmt.Errorf("key: policy %q has %d paused keys, the maximum (maxKeys): %w", p.Name, p.pauses, ErrExhausted)
 	}
 	if err := e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, pauseBytes+tableKeyBytes(policyIDLen+len(key))); err != nil {

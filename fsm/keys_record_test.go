@@ -437,7 +437,7 @@ func TestBadChangeLeavesAllPoliciesAlone(t *testing.T) {
 
 func TestBoundCoversTombstonesOfAllPolicies(t *testing.T) {
 	settings := DefaultSettings()
-	settings.MaxStateBytes = 48 << 10 // One policy has room for about 45 tombstones.
+	settings.MaxStateBytes = 26 << 10 // One policy has room for about 45 tombstones.
 	j, c := newJournal(t, settings, fixed("p", 1, 1000), fixed("q", 1, 1000)), new(SetKeys)
 	for i := range 110 {
 		name := []string{"p", "q"}[i%2]

@@ -90,6 +90,8 @@ type KeyStatus struct {
 	Drawn escrow.Credits
 	// Decision is what a request with a cost of 1 would get.
 	Decision strategy.Decision
+	// Crowding is 0 unless the policy or window denies that request because of other keys.
+	Crowding Crowding
 	// HasOverdraft is true if a request is allowed even if it costs more than remains; see Part.Crossing.
 	HasOverdraft bool
 	// Holders lists up to MaxListedHolders holders: first the regions, and then those with most credits.
@@ -212,6 +214,9 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 		s.Plan = k.limit.name
 	}
 	counter.describe(p, k, now, &s)
+	if s.Decision.Reason == strategy.ReasonTooManyKeys {
+		s.Crowding = cmp.Or(ops.m.shortageOf(p), CrowdedBySketch)
+	}
 	p.applyShadow(&s.Decision)
 	reservedInLimit := ops.describeBalance(x, now, &s)
 	s.Used -= s.Assumed

@@ -106,7 +106,12 @@ func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant
 // the decisions equal those of the strategy fixedWindow.
 func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	b := e.budgetOf(x.policy, x.key)
-	e.testSupply(x, b, e.supplyOf(x.policy, &x.resolvedKey, b, now), now)
+	from := e.supplyOf(x.policy, &x.resolvedKey, b, now)
+	e.testSupply(x, b, from, now)
+	// A budget that has started from the sketch's estimate has it among its assumed units.
+	if x.Reason == strategy.ReasonLimit && int64(now) < x.sketched.Expires() && (!from.live || b.assumedUnits() > 0) {
+		x.Reason = strategy.ReasonTooManyKeys
+	}
 	if b == nil {
 		x.record = needsRecord
 	}

@@ -77,6 +77,9 @@ type budget struct {
 	version versionStamp
 	// debtHasFleetLeases is true if the debt may include Fleet leases that a sketch has counted.
 	debtHasFleetLeases bool
+	// hasKeyRecord is true if a key record has set aside the budget's room in the maximum state size. Only
+	// ledgerEngine.noteKeyRecord may change it in a stored budget.
+	hasKeyRecord bool
 }
 
 // corrections are what changes the capacity of a budget's window, apart from the key's limit.
@@ -139,11 +142,13 @@ var budgetTable = tableSpec[budget]{
 	append: appendBudgetRecord,
 	touch:  func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
 	read:   (*loader).budget, verifiesAlone: true,
-	validate:    func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
-	owner:       func(b *budget) uint32 { return b.policy },
-	tally:       func(c *counters, b *budget) { c.add(&b.Ledger) },
-	size:        (*budget).size,
-	attribution: func(b *budget) attribution { return attributeToID(b.policy) },
+	validate: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
+	owner:    func(b *budget) uint32 { return b.policy },
+	tally:    func(c *counters, b *budget) { c.add(&b.Ledger) },
+	size:     (*budget).size,
+	attribution: func(b *budget) attribution {
+		return attribution{group: groupID{id: b.policy}, hasKeyRecord: b.hasKeyRecord}
+	},
 	expiresAt: func(m *Machine, b *budget) clock.Millis {
 		if m.now >= b.Window().End { // Most budgets that the sweep looks at need no lookup of their policy.
 			return b.Window().End
@@ -364,7 +369,9 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 		e.keepPreviousUntil(p, key[4:], b, s.End)
 	}
 	if b == nil {
-		b = cow.PutAt(e.budgets, at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
+		first := budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}
+		first.hasKeyRecord = e.m.keys.stored(e.m.keys.recordOwnerOf(p), key[policyIDLen:]) != nil
+		b = cow.PutAt(e.budgets, at, key, &first, s.End)
 	} else {
 		e.sumsOf(p).remove(&b.Ledger)
 		e.countHolders(b, -b.Holders())
@@ -379,23 +386,49 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	return b
 }
 
+// noteKeyRecord must be called when a key gets or loses its record under p. It updates the key's budgets under p and its windows.
+func (e *ledgerEngine) noteKeyRecord(p *policyState, key []byte, hasRecord bool) {
+	for _, limit := range append(p.windowsOf(e.m.lookUpPolicy), p) {
+		tableKey := newTableKey(limit.id, key)
+		if b := cow.Get(e.budgets, tableKey); b == nil || b.hasKeyRecord == hasRecord {
+			continue
+		}
+		changed := *cow.Edit(e.budgets, tableKey)
+		changed.hasKeyRecord = hasRecord
+		// NB: Only a new value tells the table that the budget's attribution has changed.
+		cow.PutAt(e.budgets, cow.Locate(e.budgets, tableKey), tableKey, &changed, changed.Window().End)
+	}
+}
+
 // checkHolderCapacity returns an error if adding a holder to a budget would exceed the maximum
 // number of holders or the maximum state size, or maxKeys if the budget is new. b is nil if the budget has no record yet, and
 // live is true if b's ledger is open for the current window.
 func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget, live bool) error {
+	if b == nil {
+		if err := e.checkRoomForBudget(p, key); err != nil {
+			return err
+		}
+	}
 	switch {
-	case b == nil && e.m.keys.guaranteesRoom(p, key, e.m.now):
-		return nil
-	case b == nil && p.Kind == policy.FairShare:
-		// The key already counts against the policy's maxKeys through the tenant's account, so
-		// check only the maximum state size.
-		return e.m.bounds.checkRoomOfPolicy(p.Name, forNewKey, budgetBytes+tableKeyBytes(policyIDLen+len(key)))
-	case b == nil:
-		return e.m.checkKeyCapacity(p, key)
+	case b == nil || !b.HasLeaseState():
+		return e.m.bounds.checkRoomOfPolicy(p.nameForRoom(), forKnownKey, leaseStateBytes)
 	case live:
 		return e.checkHolderLimit(p, &b.Ledger)
 	}
 	return nil // The new window frees the leases of the ended one.
+}
+
+// checkRoomForBudget returns an error if a key that is about to be leased cannot get a budget.
+func (e *ledgerEngine) checkRoomForBudget(p *policyState, key []byte) error {
+	switch {
+	case e.m.keys.guaranteesRoom(p, key, e.m.now):
+		return nil
+	case p.Kind == policy.FairShare:
+		// The key already counts against the policy's maxKeys through the tenant's account, so
+		// check only the maximum state size.
+		return e.m.bounds.checkRoomOfPolicy(p.Name, forNewKey, budgetBytes+tableKeyBytes(policyIDLen+len(key)))
+	}
+	return e.m.checkKeyCapacity(p, key)
 }
 
 // checkHolderLimit returns an error if a ledger has as many holders as the settings allow, or its
@@ -405,7 +438,7 @@ func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error 
 		return fmt.Errorf("key: %d edges have requested it in window %v, the maximum: %w: %w",
 			l.Holders(), l.Window(), escrow.ErrTooManyHolders, ErrExhausted)
 	}
-	if l.Holders() == 0 { // The ledger itself has room for one holder.
+	if l.Holders() == 0 { // The size of a record with a lease state includes one holder.
 		return nil
 	}
 	return e.m.bounds.checkRoomOfPolicy(p.nameForRoom(), forKnownKey, holderBytes)
@@ -473,6 +506,7 @@ const (
 	tagBudgetForgiven
 	tagBudgetRebases
 	tagBudgetDebtHasFleetLeases
+	tagBudgetHasKeyRecord
 	tagBudgetDraws   fieldTag = 20
 	tagBudgetAssumed fieldTag = 30
 )
@@ -484,6 +518,7 @@ func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 	b = appendNumberField(b, tagBudgetForgiven, x.adjustments().Forgiven)
 	b = appendNumberField(b, tagBudgetRebases, x.adjustments().Rebases)
 	b = appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
+	b = appendFlagField(b, tagBudgetHasKeyRecord, x.hasKeyRecord)
 	b = appendDraws(b, tagBudgetDraws, x.draws())
 	if a := x.assumed(); a != nil {
 		b = appendAssumption(appendFlagField(b, tagBudgetAssumed, true), a)
@@ -509,6 +544,7 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 		Rebases: uint32(r.numberField(tagBudgetRebases, math.MaxUint32)),
 	}})
 	b.debtHasFleetLeases = r.hasField(tagBudgetDebtHasFleetLeases)
+	b.hasKeyRecord = r.hasField(tagBudgetHasKeyRecord)
 	b.setDraws(r.draws(tagBudgetDraws))
 	if r.hasField(tagBudgetAssumed) {
 		b.storeAssumption(r.assumption())

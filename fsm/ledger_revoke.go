@@ -187,7 +187,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 			kept := cow.Put(e.budgets, []byte(key), &budget{
 				Ledger: b.CopySpent(recoveredWindow(w, b.Window().End), b.adjustments().Capacity(limit.credits(p))), policy: p.id,
 				maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)), corrected: b.corrected,
-				version: e.m.currentVersion(), debtHasFleetLeases: b.debtHasFleetLeases,
+				version: e.m.currentVersion(), debtHasFleetLeases: b.debtHasFleetLeases, hasKeyRecord: b.hasKeyRecord,
 			})
 			p.Counters.add(&kept.Ledger)
 			if a, leased := b.assumption(), b.Unspent(); b.assumed() != nil || leased > 0 {

@@ -52,6 +52,7 @@ var allowedCalls = map[string][]string{
 	"sessionEngine":     {"boundEngine"},
 	"penaltyEngine":     {"boundEngine"},
 	"sketchEngine":      {"boundEngine"},
+	"historyEngine":     {"boundEngine"},
 }
 
 // decidingParts are the parts that decide a charge. None of them may call itself through the others.

@@ -237,6 +237,7 @@ func (m *Machine) canRemovePolicy(p *policyState) bool {
 }
 
 func (m *Machine) onPolicyRemoved(_ string, p *policyState) {
+	m.bounds.forgetPolicy(p)
 	delete(m.names, p.id)
 	delete(m.names, p.recordsID)
 	m.policyRemovedAt = m.now

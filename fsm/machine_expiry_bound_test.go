@@ -22,7 +22,8 @@ const (
 	// mostVisits is the number of visits of records that the test allows an entry. It is well below fullTable, so
 	// an entry that walks through one table exceeds it. Most of the visits belong to the sweep. One multiple of sweepRecords is
 	// for its look-up of the pending units of each rate state that it removes: a key with such units keeps its place in maxKeys.
-	mostVisits = 6 * sweepRecords
+	// Another is for the budgets of each key record that it removes.
+	mostVisits = 7 * sweepRecords
 )
 
 // workPolicies has a policy for each engine. Only the test's own clock ends their windows.

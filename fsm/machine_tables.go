@@ -179,7 +179,8 @@ type tableSpec[V any] struct {
 	tally func(*counters, *V)
 
 	// size estimates the memory of a record without its table key (see bounds_sizes.go), and attribution says against whom the
-	// record counts. Both are nil for the tables of policies, their versions and audit records, which have bounds of their own.
+	// record counts. Both are nil for audit records, which have bounds of their own, and for policies, which
+	// boundEngine.countDefinition counts.
 	size        func(v *V, key string) int
 	attribution func(*V) attribution
 

@@ -23,7 +23,7 @@ func heapOf[T any](f func() T) (T, uint64) {
 }
 
 // bytesPerBudget is the maximum memory for a budget with a 15-byte key and one holder.
-const bytesPerBudget = 260
+const bytesPerBudget = 270
 
 func TestMemoryPerBudget(t *testing.T) {
 	for _, budgets := range []int{140_000, 200_000} {
@@ -122,7 +122,7 @@ func checkMemory(t *testing.T, policy string, most uint64) {
 }
 
 // Verifying a snapshot allocates a small part of the state's memory, and restoring it little more than
-// that memory. A node verifies each snapshot beside its own state.
+// that memory. A node verifies each snapshot beside its own state. It decodes the holders of each budget, but does not keep them.
 func TestSnapshotsAllocateLittle(t *testing.T) {
 	const keys = 200_000
 	rates := requestMachine(t)
@@ -140,7 +140,7 @@ func TestSnapshotsAllocateLittle(t *testing.T) {
 		verifying := allocated(func() { verifyErr = Verify(bytes.NewReader(snapshot)) })
 		restoring := allocated(func() { _, restoreErr = Restore(bytes.NewReader(snapshot)) })
 		t.Logf("for each %s, Verify allocates %d bytes and Restore %d", name, verifying, restoring)
-		if verifyErr != nil || restoreErr != nil || verifying > 40 || restoring > bytesPerBudget*3/2 {
+		if verifyErr != nil || restoreErr != nil || verifying > 40+leaseStateBytes || restoring > bytesPerBudget*3/2 {
 			t.Errorf("%s: too many bytes, or an error: %v, %v", name, verifyErr, restoreErr)
 		}
 	}

@@ -179,7 +179,7 @@ func (e *penaltyEngine) store(p *policyState, key []byte, b block) bool {
 	if e.stored(p, key) == nil {
 		e.m.newKeys++ // makes the sweep free more records
 		bytes := penaltyBytes + tableKeyBytes(policyIDLen+len(key))
-		if e.counts[p.recordsID] >= p.MaxKeys || e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, bytes) != nil {
+		if e.counts[p.recordsID] >= p.KeyBound() || e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, bytes) != nil {
 			return false
 		}
 		e.counts[p.recordsID]++

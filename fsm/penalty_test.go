@@ -87,7 +87,7 @@ func TestWhichDenialsBeginABlock(t *testing.T) {
 		{"sketch of a window that has room again", window + ", maxKeys: 1", func(j keyJournal) {
 			useSketch(j)
 			j.put(window + ", maxKeys: 2, blockFor: 1h")
-		}, Part{Cost: 1}, 0, limit},
+		}, Part{Cost: 1}, 0, strategy.ReasonTooManyKeys},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			j := newKeyJournal(t, tt.spec+", blockFor: 1h")

@@ -33,10 +33,26 @@ func newPeriodEngine(m *Machine) periodEngine {
 // keepsPeriods reports whether the keys of a policy or window keep their usage in ended windows.
 func (p *policyState) keepsPeriods() bool { return p.hasLedgers && p.Cadence.Kind.IsCalendar() }
 
-// storedPeriods is a keyPeriods in its table.
+// storedPeriods is a keyPeriods in its table. The periods are rarely read, and take a third of the memory when they are encoded.
 type storedPeriods struct {
-	keyPeriods
-	policy uint32 // policyState.id
+	encoded   string       // by appendKeyPeriods
+	keptUntil clock.Millis // keyPeriods.keptUntil
+	policy    uint32       // policyState.id
+}
+
+func newStoredPeriods(h keyPeriods, policyID uint32) *storedPeriods {
+	var buf [periodEndsBytes + keptPeriods*endedPeriodBytes]byte
+	return &storedPeriods{string(appendKeyPeriods(buf[:0], &h)), h.keptUntil(), policyID}
+}
+
+// decode returns the periods.
+func (x *storedPeriods) decode() keyPeriods {
+	r := reader{buf: []byte(x.encoded), format: NewestFormat}
+	h := r.keyPeriods()
+	if r.err != nil {
+		panic(fmt.Sprintf("fsm: the stored periods %x are invalid: %v", x.encoded, r.err))
+	}
+	return h
 }
 
 // periodTable describes the table of the keys' ended periods.
@@ -54,7 +70,7 @@ var periodTable = tableSpec[storedPeriods]{
 	},
 	expiresAt: func(m *Machine, x *storedPeriods) clock.Millis {
 		if p := m.owner(x.policy); p != nil {
-			return p.recordExpiry(x.keptUntil())
+			return p.recordExpiry(x.keptUntil)
 		}
 		return 0
 	},
@@ -73,12 +89,12 @@ var periodTable = tableSpec[storedPeriods]{
 }
 
 func appendStoredPeriods(b []byte, key string, x *storedPeriods) []byte {
-	return appendKeyPeriods(appendString(b, key), &x.keyPeriods)
+	return append(appendString(b, key), x.encoded...)
 }
 
 func (l *loader) storedPeriods(r *reader) ([]byte, *storedPeriods) {
 	key, id := l.idKey(r)
-	return key, &storedPeriods{r.keyPeriods(), id}
+	return key, newStoredPeriods(r.keyPeriods(), id)
 }
 
 // recount returns the value of e.counts that follows from the table.
@@ -110,7 +126,7 @@ func (e *periodEngine) collectKeys(into keyLists) { collectKeys(e.table, into) }
 func (e *periodEngine) find(p *policyState, key []byte) keyPeriods {
 	var buf [4 + MaxKeyLen]byte
 	if x := cow.Get(e.table, appendTableKey(buf[:0], p.id, key)); x != nil {
-		return x.keyPeriods
+		return x.decode()
 	}
 	return keyPeriods{}
 }
@@ -126,7 +142,7 @@ func (e *periodEngine) store(p *policyState, key []byte, h keyPeriods) {
 		}
 		e.counts[p.id]++
 	}
-	cow.PutAt(e.table, cow.Locate(e.table, tableKey), tableKey, &storedPeriods{h, p.id}, expiresAt)
+	cow.PutAt(e.table, cow.Locate(e.table, tableKey), tableKey, newStoredPeriods(h, p.id), expiresAt)
 }
 
 // keptPeriods is how many ended periods a key keeps. With only one, a period that ends early would displace its predecessor before

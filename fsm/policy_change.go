@@ -150,7 +150,7 @@ func (m *Machine) CheckPolicyChange(c Policies) error {
 }
 
 // checkPolicies returns an error if any part of the change is invalid or would exceed the maximum
-// number of policies. inherited is true if the change comes from this region's parent.
+// number of policies or the maximum state size. inherited is true if the change comes from this region's parent.
 func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 	names := make([]string, 0, len(c.Put)+len(c.Delete))
 	for i := range c.Put {
@@ -160,6 +160,13 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 		names = append(names, c.Put[i].Name)
 	}
 	whole := m.withDerived(c, inherited)
+	// A region must follow its root, and the policies of a Bootstrap fit into one log entry.
+	if !inherited && m.clusterID != "" {
+		// NB: The check precedes preparePolicy, which builds what the definitions need.
+		if err := m.bounds.checkRoomForDefinitions(m.addedDefinitionBytes(whole)); err != nil {
+			return err
+		}
+	}
 	for _, q := range whole.Put {
 		if err := m.preparePolicy(&policyState{Policy: q}); err != nil {
 			return fmt.Errorf("put: policy %q: %w", q.Name, err)
@@ -178,6 +185,18 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 		}
 	}
 	return m.checkPolicyCount(whole, inherited)
+}
+
+// addedDefinitionBytes returns by how much c, which must include the changes of derived policies, raises the memory of the
+// definitions. A deleted policy keeps its definition until its record is removed.
+func (m *Machine) addedDefinitionBytes(c Policies) (bytes int) {
+	for i := range c.Put {
+		bytes += sizeInForce(&c.Put[i])
+		if old := m.lookUpPolicy([]byte(c.Put[i].Name)); old != nil {
+			bytes -= old.definitionBytes
+		}
+	}
+	return bytes
 }
 
 // restartsWindows reports whether a policy change starts a new sequence of windows from the time of
@@ -214,12 +233,13 @@ func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bo
 	default:
 		p.continueWindows(&q, m.now)
 	}
-	before := p.Policy
+	before, bytesBefore := p.Policy, p.definitionBytes
 	p.Policy, p.message, p.deleted, p.inherited, p.local = q, message, false, inherited, false
 	p.reopened = isReopened(&m.state, &q)
 	if err := m.preparePolicy(p); err != nil {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))
 	}
+	m.bounds.countDefinition(p.definitionBytes - bytesBefore)
 	if restarts {
 		// After a recent recovery, the new windows need a recovery hold too. The lost cluster may
 		// have leased credits under any cadence, so use the cluster-wide maximum lease TTL.

@@ -271,7 +271,7 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, added int) e
 		return nil
 	}
 	keys := m.countKeys(p) + int64(added)
-	if keys >= int64(p.MaxKeys) {
+	if keys >= int64(p.KeyBound()) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
 	}
 	return m.bounds.checkRoomForCounts(p, key, 1+added)
@@ -279,7 +279,7 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, added int) e
 
 // hasRoomAfter reports whether checkKeyCapacityAfter would succeed. It may run concurrently with itself.
 func (m *Machine) hasRoomAfter(p *policyState, key []byte, added int) bool {
-	hasRoom := m.countKeys(p)+int64(added) < int64(p.MaxKeys) && m.bounds.hasRoomForCounts(p, key, 1+added)
+	hasRoom := m.countKeys(p)+int64(added) < int64(p.KeyBound()) && m.bounds.hasRoomForCounts(p, key, 1+added)
 	return hasRoom || m.isExemptFromMaxKeys(p, key)
 }
 

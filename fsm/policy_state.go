@@ -78,6 +78,9 @@ type policyState struct {
 	// shadowSince is when shadow mode began under a calendar period, and fallbackRemovedAt is when the policy last lost its fallback.
 	// Each is 0 if it does not apply.
 	shadowSince, fallbackRemovedAt clock.Millis
+	// paidLevel is 0 unless the policy draws on the reserve for plans and payments. The policy then has that many bytes in the common
+	// part of the maximum state size, and all further ones in the reserve; see bounds_paid.go.
+	paidLevel int
 	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
 	// are gone; see Machine.canRemovePolicy.
 	deleted bool
@@ -124,6 +127,8 @@ type policyState struct {
 	windows [][]byte
 	// plans and patterns are the tables of Policy.Plans and Policy.Patterns.
 	plans, patterns *policy.SizeTable
+	// definitionBytes is the result of sizeInForce for Policy.
+	definitionBytes int
 
 	// members lists the sorted names of the policies of the policy's pool, including its own, or is nil if
 	// the pool is not shared. It is never modified in place.
@@ -156,6 +161,7 @@ var policyTable = tableSpec[policyState]{
 	hooks: hooks{
 		ignoredByIdle: true, survivesRecovery: true,
 		rebuild: func(m *Machine) {
+			m.bounds.recountPolicies()
 			m.rebuildMembers()
 			m.rebuildDrawers()
 			m.rebuildLongestReserveFor()
@@ -170,7 +176,7 @@ var policyTable = tableSpec[policyState]{
 func (m *Machine) preparePolicy(p *policyState) error {
 	p.hasLedgers = p.HasLedgers()
 	p.servesLeases, p.learnedLeasing = p.Serves(policy.Lease), nil
-	p.plans, p.patterns = p.Plans.Table(), p.Patterns.Table()
+	p.plans, p.patterns, p.definitionBytes = p.Plans.Table(), p.Patterns.Table(), sizeInForce(&p.Policy)
 	if p.Leasing.Sizing != policy.FixedSizes {
 		p.learnedLeasing = new(p.Leasing)
 	}
@@ -303,6 +309,9 @@ const (
 	tagPolicyCountingSince
 )
 
+// tagPolicyPaidLevel is the optional field of a policy's record that has policyState.paidLevel.
+const tagPolicyPaidLevel fieldTag = 40
+
 func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendPolicy(appendString(b, derivedNameOf(&p.Policy)), p.storedMessage())
 	b = binary.AppendUvarint(b, uint64(p.id))
@@ -323,7 +332,8 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendRuleOutcomes(b, tagPolicyRuleOutcomes, p.ruleOutcomes)
 	b = appendNumberField(appendAssumedSums(b, tagPolicyAssumed, &p.Counters.assumed), tagPolicyReleasedBefore, p.releasedBefore)
 	b = appendNumberField(appendGaps(b, tagPolicyGaps, p.gaps), tagPolicyShadowSince, p.shadowSince)
-	return appendNumberField(appendNumberField(b, tagPolicyFallbackRemovedAt, p.fallbackRemovedAt), tagPolicyCountingSince, p.countingSince)
+	b = appendNumberField(appendNumberField(b, tagPolicyFallbackRemovedAt, p.fallbackRemovedAt), tagPolicyCountingSince, p.countingSince)
+	return appendNumberField(b, tagPolicyPaidLevel, p.paidLevel)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -367,6 +377,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.shadowSince = clock.Millis(r.numberField(tagPolicyShadowSince, uint64(clock.MaxInstant)))
 	p.fallbackRemovedAt = clock.Millis(r.numberField(tagPolicyFallbackRemovedAt, uint64(clock.MaxInstant)))
 	p.countingSince = clock.Millis(r.numberField(tagPolicyCountingSince, uint64(clock.MaxInstant)))
+	p.paidLevel = int(r.numberField(tagPolicyPaidLevel, math.MaxInt))
 	if r.err != nil {
 		return nil, nil
 	}

@@ -157,7 +157,20 @@ func (e *rateEngine) test(x *part, now clock.Millis) {
 		x.record = needsRecord
 	}
 	r.testPart(x, s, now)
-	p.explainDenial(&x.Decision, c, c == nil && int64(now) < s.Expires(), now)
+	isEstimated := int64(now) < s.Expires()
+	if c != nil {
+		isEstimated = e.hasStartedFromEstimate(x, now)
+	}
+	p.explainDenial(&x.Decision, c, isEstimated, now)
+}
+
+// hasStartedFromEstimate reports whether the state of a part's key still has usage that the sketch has estimated.
+func (e *rateEngine) hasStartedFromEstimate(x *part, now clock.Millis) bool {
+	if int64(now) >= x.sketched.Expires() {
+		return false
+	}
+	assumed := cow.Get(e.assumed, newTableKey(x.policy.statesID, x.key))
+	return assumed != nil && int64(now) < assumed.Expires()
 }
 
 // testPart sets the decision of a part whose key has the state s.
@@ -201,7 +214,7 @@ func (e *rateEngine) count(x *part) {
 	if c := cow.EditAt(e.states, x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
 		r.addCost(x, &c.State, e.m.now)
 		e.m.bounds.limitHistory(p.Name, &c.State)
-		p.explainDenial(&x.Decision, c, false, e.m.now)
+		p.explainDenial(&x.Decision, c, e.hasStartedFromEstimate(x, e.m.now), e.m.now)
 		cow.NoteExpiry(e.states, x.at, c.removableAt())
 	} else {
 		e.countNewKey(x, r)
@@ -225,8 +238,8 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	var usage strategy.Summary
 	e.initial, usage = e.stateOfNewKey(p, &x.resolvedKey, r, e.m.now)
 	isEstimated := now < e.initial.Expires()
-	if isEstimated && x.room == getsRecord && p.exhaustedAtFor(x.key) == 0 {
-		e.assume(p, &x.resolvedKey, escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, &e.initial, now))), e.m.now)
+	if x.room == getsRecord || e.pendingOf(p, x.key) != nil {
+		e.assumeEstimate(p, &x.resolvedKey, r, &e.initial, e.m.now)
 	}
 	r.addCost(x, &e.initial, e.m.now)
 	p.explainDenial(&x.Decision, nil, isEstimated, e.m.now)
@@ -240,6 +253,13 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	case x.room == overflows && p.sketchesOverflow():
 		usage = p.sketchScale(x.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(x.cost))
 		e.m.sketches.record(p, p.sketchID(), x.key, usage)
+	}
+}
+
+// assumeEstimate notes that the usage in s, the first state of a key at the instant at, is only the sketch's estimate.
+func (e *rateEngine) assumeEstimate(p *policyState, k *resolvedKey, r keyRate, s *strategy.State, at clock.Millis) {
+	if int64(at) < s.Expires() && p.exhaustedAtFor(k.key) == 0 {
+		e.assume(p, k, escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, s, int64(at)))), at)
 	}
 }
 
@@ -257,9 +277,10 @@ func (e *rateEngine) addState(p *policyState, k *resolvedKey, c *rateState, expi
 // until that assumed usage has expired or a reset or a refund has corrected it. Otherwise, the usage
 // is uncertain if estimated is true, which means that the sketch has supplied it.
 func (p *policyState) explainDenial(d *strategy.Decision, c *rateState, estimated bool, now clock.Millis) {
+	isCorrected := c != nil && c.keptUntil != 0
 	switch {
-	case d.Reason != strategy.ReasonLimit, c != nil && c.keptUntil != 0:
-	case int64(now) < p.usageAfterRecovery.Expires():
+	case d.Reason != strategy.ReasonLimit:
+	case int64(now) < p.usageAfterRecovery.Expires() && !isCorrected:
 		d.Reason = strategy.ReasonRecovering
 	case estimated:
 		d.Reason = strategy.ReasonTooManyKeys

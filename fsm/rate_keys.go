@@ -144,6 +144,7 @@ func (e *rateEngine) editExactState(p *policyState, k *resolvedKey, r keyRate) (
 			}
 		}
 		initial, _ := e.stateOfNewKey(p, k, r, now)
+		e.assumeEstimate(p, k, r, &initial, now)
 		s = e.addState(p, k, &rateState{State: initial, policy: p.statesID}, now)
 	}
 	s.keepUntil(max(now+1, clock.Millis(e.m.estimateOf(p, k, now).Expires()), clock.Millis(e.lostUsage(p, k.key, r, now).Expires())))

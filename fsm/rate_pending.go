@@ -330,6 +330,7 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 	c := cow.EditAt(e.states, k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
 		initial, _ := e.stateOfNewKey(p, k, r, at)
+		e.assumeEstimate(p, k, r, &initial, at)
 		c = e.addState(p, k, &rateState{State: initial, policy: p.statesID}, at)
 		e.m.newKeys++
 	}

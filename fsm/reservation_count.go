@@ -92,7 +92,7 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	if len(e.reserved) == 0 || p.takesPermits() || x.room == overflows || x.mayUseBalance() { // charging.testDraw covers the last case.
 		return
 	}
-	isWindowUsedUp := p.rate == nil && (d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare)
+	isWindowUsedUp := p.rate == nil && (x.isOverCountedLimit() || d.Reason == strategy.ReasonFairShare)
 	if !isWindowUsedUp && d.Reason != strategy.ReasonLeasedElsewhere {
 		return
 	}

@@ -119,7 +119,7 @@ func settleOne(j *journal, r Result, cost int64) Result {
 
 func TestReservationBounds(t *testing.T) {
 	settings := DefaultSettings()
-	settings.MaxStateBytes = 32 << 10 // A caller has room for four reservations.
+	settings.MaxStateBytes = 47 << 10 // A caller has room for four reservations.
 	j := newJournal(t, settings, fixed("p", 1000, 100_000))
 	var open []Result
 	for range 4 {

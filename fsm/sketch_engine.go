@@ -168,13 +168,13 @@ func newSketchPage(sketch string, level uint8) *sketchPage {
 }
 
 // levelFor returns the level in which a sketch records new usage: the highest one, up to the size
-// that the policy's maxKeys calls for, that is either in use or takes at most half of the pages that
+// that the policy's maxKeys calls for if it has one, that is either in use or takes at most half of the pages that
 // no sketch has reserved. Full policies therefore cannot take all memory from those that fill later. A sketch
 // always gets at least one page.
 func (e *sketchEngine) levelFor(p *policyState, sketch []byte) int {
 	counts := e.sketches[string(sketch)]
 	free := e.m.bounds.bytesForSketches()/sketchPageBytes - e.reserved
-	level := min(max(minSketchLevel, bits.Len(uint(p.MaxKeys-1)/keysPerPage)), maxSketchLevel)
+	level := min(max(minSketchLevel, bits.Len(uint(p.KeyBound()-1)/keysPerPage)), maxSketchLevel)
 	isInUse := func(level int) bool { return counts != nil && counts[level] != 0 }
 	for level > 0 && !isInUse(level) && 1<<level > free/2 {
 		level--

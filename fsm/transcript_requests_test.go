@@ -19,7 +19,7 @@ import (
 
 // policy parses the words that follow "put".
 func (p *words) policy() policy.Policy {
-	q := policy.Policy{Name: p.next(), MaxKeys: policy.DefaultMaxKeys}
+	q := policy.Policy{Name: p.next()}
 	p.rate(&q)
 	for len(p.list) > 0 {
 		switch w := p.next(); w {

@@ -22,14 +22,14 @@ func (p *Policy) checkDomain() error {
 		return fmt.Errorf("a domain is stored under its name in UTF-8 and a slash: %q", want)
 	}
 	if !p.Equal(NewDomain(p.EnvoyDomain(), p.Rules)) {
-		return errors.New("a domain has nothing but rules, and the default of maxKeys")
+		return errors.New("a domain has nothing but rules")
 	}
 	return checkRules(p.Rules)
 }
 
 // NewDomain returns the policy that holds the rules of one of Envoy's rate limit domains.
 func NewDomain(domain string, rules []Rule) Policy {
-	return Policy{Name: DomainName(domain), Kind: Domain, Rules: rules, MaxKeys: DefaultMaxKeys}
+	return Policy{Name: DomainName(domain), Kind: Domain, Rules: rules}
 }
 
 // readDomain reads the rules of the named domain.

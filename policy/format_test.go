@@ -29,7 +29,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 			Description: rapid.OneOf(rapid.Just(""), anyName, rapid.StringN(0, 100, MaxDescriptionLen)).Draw(t, "description"),
 			Kind:        kind,
 			Shadow:      rapid.Bool().Draw(t, "shadow"),
-			MaxKeys:     rapid.OneOf(rapid.Just(DefaultMaxKeys), rapid.IntRange(1, MaxMaxKeys)).Draw(t, "maxKeys"),
+			MaxKeys:     rapid.OneOf(rapid.Just(0), rapid.IntRange(1, MaxMaxKeys)).Draw(t, "maxKeys"),
 			OnMaxKeys:   rapid.SampledFrom([]Overflow{Sketch, Deny, Allow}).Draw(t, "onMaxKeys"),
 		}
 		if rapid.Bool().Draw(t, "converted") {

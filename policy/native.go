@@ -134,7 +134,7 @@ func (m section) readOptions(p *Policy) {
 	}
 	p.Then, p.Journal = m.text("then"), m.boolean("journal")
 	p.BlockFor = m.millis("blockFor", 1, escrow.MaxPeriod, 0)
-	p.MaxKeys = int(m.whole("maxKeys", 1, MaxMaxKeys, DefaultMaxKeys))
+	p.MaxKeys = int(m.whole("maxKeys", 1, MaxMaxKeys, 0))
 	if name, ok := m.choice("onMaxKeys", Sketch.String(), "got", overflowNames); ok {
 		p.OnMaxKeys = Overflow(slices.Index(overflowNames, name))
 	}

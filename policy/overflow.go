@@ -1,7 +1,9 @@
 package policy
 
 import (
+	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 )
@@ -38,6 +40,9 @@ func ParseOverflow(name string) (Overflow, error) {
 	}
 	return 0, fmt.Errorf("onMaxKeys: got %.40q, want one of %s", name, strings.Join(overflowNames, ", "))
 }
+
+// KeyBound returns MaxKeys, or math.MaxInt if the policy sets none.
+func (p *Policy) KeyBound() int { return cmp.Or(p.MaxKeys, math.MaxInt) }
 
 // Overflow returns how the policy really decides the requests of keys for which it has no room. That
 // is OnMaxKeys, except that two kinds of policy deny instead of using a sketch. Under a FairShare, a

@@ -168,14 +168,14 @@ func golden(t *testing.T, name, got string) {
 // TestThrottleKitValues checks how the values in a file of ThrottleKit are read.
 func TestThrottleKitValues(t *testing.T) {
 	windows := func(origin Origin, c escrow.Cadence) Policy {
-		return Policy{Name: "p", Strategy: FixedWindow, Limit: 5, Cadence: c, MaxKeys: DefaultMaxKeys, ThrottleKit: origin}
+		return Policy{Name: "p", Strategy: FixedWindow, Limit: 5, Cadence: c, ThrottleKit: origin}
 	}
 	window := func(period escrow.Millis) Policy {
 		return windows(Origin{Strategy: "fixedWindow"}, escrow.Cadence{Kind: escrow.Fixed, Period: period})
 	}
 	quota := func(c escrow.Cadence) Policy { return windows(Origin{Strategy: "quota"}, c) }
 	rateFrom := func(original string, p strategy.Params) Policy {
-		return Policy{Name: "p", Strategy: p.Name, Rate: p, MaxKeys: DefaultMaxKeys, ThrottleKit: Origin{Strategy: original}}
+		return Policy{Name: "p", Strategy: p.Name, Rate: p, ThrottleKit: Origin{Strategy: original}}
 	}
 	rate := func(p strategy.Params) Policy { return rateFrom(string(p.Name), p) }
 	leased := func(l Leasing) Policy {
@@ -245,7 +245,7 @@ func TestThrottleKitValues(t *testing.T) {
 			Policy{Name: "p", Kind: Concurrency, ThrottleKit: Origin{Block: localConcurrency}, Concurrency: concurrency.Config{
 				MinLimit: 7, MaxLimit: 512, InitialLimit: 7, Algorithm: concurrency.Gradient2, RTTWindow: 100, Smoothing: 0.2,
 				Tolerance: 2, BackoffRatio: 0.9, Heartbeat: 1000,
-			}, MaxKeys: DefaultMaxKeys}},
+			}}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			tc.want.ApplicationRefunds = tc.want.Strategy != ""

@@ -41,9 +41,7 @@ const (
 	MaxNameLen        = policyset.MaxNameLen // 256 bytes
 	MaxFileSize       = 16 << 20             // bytes
 	MaxDescriptionLen = 1024                 // bytes
-	// DefaultMaxKeys is the default of Policy.MaxKeys.
-	DefaultMaxKeys = 1_000_000
-	MaxMaxKeys     = 100_000_000
+	MaxMaxKeys        = 100_000_000
 )
 
 // Kind says what a policy limits, and so which operations it serves; see Policy.Serves.
@@ -135,11 +133,11 @@ type Policy struct {
 	// requests that it would deny. Permits are exempt. A Domain cannot be in shadow mode, and a window can.
 	Shadow bool
 
-	// MaxKeys bounds the number of keys that are in use at once, in [1, MaxMaxKeys]. A key is in
-	// use while its recorded usage can still affect a decision. No key is evicted, because that key
-	// could then exceed its limit.
+	// MaxKeys bounds the number of keys that are in use at once, in [0, MaxMaxKeys]. 0 means that only the
+	// cluster's maximum state size bounds them; see KeyBound. A key is in use while its recorded usage can still
+	// affect a decision. No key is evicted, because that key could then exceed its limit.
 	MaxKeys int
-	// OnMaxKeys says how the requests of new keys beyond MaxKeys are decided.
+	// OnMaxKeys says how the requests of new keys beyond MaxKeys or the maximum state size are decided.
 	OnMaxKeys Overflow
 	// NoDenialCache is true if the file says cacheDenials: false; see CachesDenials.
 	NoDenialCache bool

@@ -198,7 +198,6 @@ func (m yamlMap) policy(n uint32, period escrow.Millis) Policy {
 	}
 	p := Policy{
 		Strategy: s,
-		MaxKeys:  DefaultMaxKeys,
 		Rate:     strategy.Params{Name: s, Limit: float64(n), Period: float64(period)},
 	}
 	switch s {
@@ -226,7 +225,6 @@ func NewFixedWindow(name string, n uint32, period escrow.Millis) Policy {
 		Strategy: FixedWindow,
 		Limit:    escrow.Credits(n),
 		Cadence:  escrow.Cadence{Kind: escrow.Fixed, Period: period},
-		MaxKeys:  DefaultMaxKeys,
 	}
 }
 

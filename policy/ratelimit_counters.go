@@ -115,25 +115,19 @@ func (d *ratelimitDomain) sharePolicy(name string, group []ruleLimit) Policy {
 	p := group[0].policy
 	p.Name = name
 	differ := slices.ContainsFunc(group, func(l ruleLimit) bool { return l.size() != group[0].size() })
-	openRules := 0
 	for _, l := range group {
 		r := &d.rules[l.rule]
 		r.Policy = name
-		pattern := r.Descriptor.keyPattern()
-		if strings.Contains(pattern, "*") {
-			openRules++
-		}
 		if !differ {
 			continue
 		}
 		// The longest pattern wins in a policy, but the first one wins among rules. A node finds the
 		// keys for which that matters by comparing the result of the patterns with Rule.Limit.
 		r.Limit = l.size().Limit
-		if r.Descriptor.specificity() > 0 && checkPattern(pattern) == nil {
+		if pattern := r.Descriptor.keyPattern(); r.Descriptor.specificity() > 0 && checkPattern(pattern) == nil {
 			p.Patterns.Set(pattern, l.size())
 		}
 	}
-	p.MaxKeys = DefaultMaxKeys * min(max(1, openRules), MaxMaxKeys/DefaultMaxKeys)
 	return p
 }
 

@@ -103,7 +103,7 @@ func settings(p Policy) []setting {
 	w.wordIf(p.Then != "", "then", formatText(p.Then))
 	w.flag("journal", p.Journal)
 	w.wordIf(p.BlockFor > 0, "blockFor", formatDuration(p.BlockFor))
-	w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
+	w.wordIf(p.MaxKeys != 0, "maxKeys", strconv.Itoa(p.MaxKeys))
 	if p.OnMaxKeys == p.Overflow() { // Otherwise it is the default, which does not apply to this kind of policy.
 		w.word("onMaxKeys", p.OnMaxKeys.String(), Sketch.String())
 	}

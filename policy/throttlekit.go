@@ -146,7 +146,7 @@ func (m section) readLimiters(defaultPrefix *field) (f File) {
 
 // readLimiter converts the policy with the given name. The result is valid if no problem was recorded.
 func (m section) readLimiter(name string) Policy {
-	p := Policy{Name: name, MaxKeys: DefaultMaxKeys}
+	p := Policy{Name: name}
 	if err := checkName(name); err != nil {
 		m.reject(m.line, m.at, "%v", err)
 	}

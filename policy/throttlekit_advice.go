@@ -281,7 +281,7 @@ var blockExamples = map[string][]string{
 // convertBlock returns the pairs that one of ThrottleKit's blocks adds to a policy, or an example if the block is invalid.
 func convertBlock(e *field) (pairs []string, isExample bool) {
 	t := &fileParser{pools: map[[2]string]string{}}
-	b, p := newSection(t, &e.node, config, e.line), Policy{MaxKeys: DefaultMaxKeys}
+	b, p := newSection(t, &e.node, config, e.line), Policy{}
 	perKey := e.node.find("perKey") // It is not ThrottleKit's, but users combine it with minLimit.
 	switch e.key {
 	case tokenBudget, fleetBudget:

@@ -63,7 +63,7 @@ func (b section) readBudget(p *Policy, name string) {
 	} else {
 		p.Limit, p.Cadence = b.credits("budget"), b.windowMs()
 	}
-	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, DefaultMaxKeys))
+	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, 0))
 	known := []string{"budget", "windowMs", "maxKeys"}
 	if name == fleetBudget {
 		b.prefix()
@@ -82,7 +82,7 @@ func (b section) readFairEscrow(p *Policy, name string) {
 	if b.find("windowMs") == nil {
 		b.reportMissing("windowMs", "a number of ms")
 	}
-	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, DefaultMaxKeys))
+	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, 0))
 	if weights, ok := b.optionalMap("weights", "an object: a map from tenants to their weights"); ok {
 		weights.readWeights(p)
 	}

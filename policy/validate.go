@@ -87,8 +87,8 @@ func (p *Policy) check() (c checker) {
 	c.refuseIf(p.ApplicationRefunds && p.Strategy == "", "applicationRefunds", "needs a limit and a period: remove it")
 	c.refuseFor("throttlekit", p.ThrottleKit.validate())
 	p.checkBlockFor(&c)
-	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
-		c.refuse("maxKeys", "%d is outside [1, %d]", p.MaxKeys, MaxMaxKeys)
+	if p.MaxKeys < 0 || p.MaxKeys > MaxMaxKeys {
+		c.refuse("maxKeys", "%d is outside [0, %d]", p.MaxKeys, MaxMaxKeys)
 	}
 	p.checkOverflow(&c)
 	return c

@@ -21,8 +21,7 @@ func TestValidate(t *testing.T) {
 		{"valid", func(*Policy) {}, ""},
 		{"largest", func(p *Policy) { p.Limit, p.MaxKeys = escrow.MaxCredits, MaxMaxKeys }, ""},
 		{"everything", func(p *Policy) { *p = Policy{} }, `a name must have 1 to 256 bytes, this one has 0
-strategy: "" is none of ` + known + `
-maxKeys: 0 is outside [1, 100000000]`},
+strategy: "" is none of ` + known + ``},
 		{"limit", func(p *Policy) { p.Limit = escrow.MaxCredits + 1 }, "limit: 9007199254740992 is outside [0, 9007199254740991]"},
 		{"description", func(p *Policy) { p.Description = "\xff" }, "description: must have at most 1024 bytes of UTF-8"},
 		{"control", func(p *Policy) { p.Name = "a\x00" }, `name "a\x00" has a control character`},

@@ -10,7 +10,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 func TestEveryNodeReturnsLargeRules(t *testing.T) {
@@ -20,7 +19,7 @@ func TestEveryNodeReturnsLargeRules(t *testing.T) {
 		for i := range 3 {
 			rule := &tkcoordv1.Rule{Entries: "a", Name: strings.Repeat("n", 1500<<10)}
 			domain := &tkcoordv1.Policy{
-				Name: fmt.Sprint(i, "/"), Kind: "domain", MaxKeys: policy.DefaultMaxKeys, Rules: []*tkcoordv1.Rule{rule},
+				Name: fmt.Sprint(i, "/"), Kind: "domain", Rules: []*tkcoordv1.Rule{rule},
 			}
 			req := &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{domain}}
 			if _, err := tkcoordv1.NewAdminClient(cluster.Nodes[i].Conn()).ApplyPolicies(t.Context(), req); err != nil {

@@ -361,7 +361,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
 	limit := r.gauge("tkcoord.policy.limit", "{credit}", "Limit of the policy, per key and window.")
 	keys := r.gauge("tkcoord.policy.keys", "", "Keys with a current window.")
-	maxKeys := r.gauge("tkcoord.policy.max_keys", "", "Maximum number of keys that the policy may have at once (maxKeys).")
+	maxKeys := r.gauge("tkcoord.policy.max_keys", "", "Maximum number of keys that the policy may have at once, if it sets maxKeys.")
 	capacity := r.gauge("tkcoord.policy.capacity", "{credit}", "Sum of the limits of the current windows.")
 	outstanding := r.gauge("tkcoord.policy.outstanding", "{credit}",
 		"Credits granted minus credits returned in the current windows. This is an upper bound on the admitted cost.")
@@ -408,9 +408,12 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 				rest = addPolicyStatus(rest, p)
 				continue
 			}
-			observePolicy(o, p, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
+			observePolicy(o, p, limit, keys, capacity, outstanding, used, granted, returned, spent, refused, over,
 				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess, assumed)
 			by := metric.WithAttributes(attribute.String("policy", p.Name))
+			if p.MaxKeys > 0 {
+				o.ObserveInt64(maxKeys, int64(p.MaxKeys), by)
+			}
 			if p.Kind == policy.FairShare {
 				o.ObserveInt64(heldBack, int64(p.HeldBack), by)
 				o.ObserveInt64(others, p.Counters.RefusedForOthers, by)
@@ -426,7 +429,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 		}
 		if len(all) > maxPolicySeries {
 			rest.Name = "other"
-			observePolicy(o, rest, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
+			observePolicy(o, rest, limit, keys, capacity, outstanding, used, granted, returned, spent, refused, over,
 				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess, assumed)
 		}
 		return nil
@@ -518,7 +521,7 @@ func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Obse
 	c := p.Counters
 	at := metric.WithAttributes(attribute.String("policy", p.Name))
 	for i, v := range []int64{
-		int64(p.Limit), c.LiveKeys, int64(p.MaxKeys), int64(c.LiveCapacity), int64(c.LiveOutstanding), int64(c.LiveUsed),
+		int64(p.Limit), c.LiveKeys, int64(c.LiveCapacity), int64(c.LiveOutstanding), int64(c.LiveUsed),
 		int64(c.GrantedTotal), int64(c.ReturnedTotal), int64(c.Used), c.Refused, int64(c.WorstOvershoot),
 		c.OverflowAllowed, c.OverflowDenied, p.SketchBytes, int64(p.OpenReservations), c.ExpiredReservations, int64(c.Excess),
 		int64(c.LiveAssumed),
@@ -532,7 +535,6 @@ func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Obse
 func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	x, y := &a.Counters, b.Counters
 	x.LiveKeys += y.LiveKeys
-	a.MaxKeys += b.MaxKeys
 	x.LiveCapacity += y.LiveCapacity
 	x.LiveOutstanding += y.LiveOutstanding
 	x.LiveUsed += y.LiveUsed

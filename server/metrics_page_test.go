@@ -40,7 +40,7 @@ var update = flag.Bool("update", false, "rewrite the tables of "+metricsPage)
 
 const observedPolicies = `version: 2
 policies:
-  api: {strategy: fixedWindow, limit: 4, period: 720h, fallback: {limit: 2, period: 1m}}
+  api: {strategy: fixedWindow, limit: 4, maxKeys: 100, period: 720h, fallback: {limit: 2, period: 1m}}
   global: {strategy: fixedWindow, limit: 9, period: 1m, leasing: {}, fleetLeases: true, failOpen: false}
   jobs:
     concurrency: {limit: 1}

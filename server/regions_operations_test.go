@@ -18,7 +18,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server"
 )
 
@@ -272,7 +271,7 @@ func TestRootWithAParentByMistake(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		wantMismatch(t, root.Nodes[0], "the flag is ignored")
 		wantHealthy(t, root.Nodes[0], true)
-		p := &tkcoordv1.Policy{Name: "d/", Kind: "domain", MaxKeys: policy.DefaultMaxKeys}
+		p := &tkcoordv1.Policy{Name: "d/", Kind: "domain"}
 		req := &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{p}}
 		if _, err := tkcoordv1.NewAdminClient(root.Conn()).ApplyPolicies(t.Context(), req); err != nil {
 			t.Errorf("applying a policy at the root: %v", err)

@@ -382,10 +382,14 @@ func (r *initiator) medianWallClock() clock.Millis {
 // defaultMaxStateSize returns the highest maximum state size that suits all nodes that have promised, including those that will join. It
 // ignores nodes that do not know their memory.
 func (r *initiator) defaultMaxStateSize() int {
+	layout := capacity.Replicated
+	if r.n.cfg.IsStandalone { // Any other node expects further members.
+		layout = capacity.SingleNode
+	}
 	var sizes []int64
 	for _, p := range r.promises {
 		if p.MemoryBytes > 0 {
-			sizes = append(sizes, capacity.MaxStateSizeFor(p.MemoryBytes))
+			sizes = append(sizes, layout.MaxStateSizeFor(p.MemoryBytes))
 		}
 	}
 	if len(sizes) == 0 {

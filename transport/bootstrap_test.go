@@ -194,7 +194,7 @@ func TestDefaultMaxStateSizeSuitsTheSmallestNode(t *testing.T) {
 	f := c.bootstrapConfig()
 	f.Settings.MaxStateBytes = 0
 	c.bootstrapWith(f)
-	if _, got := c.nodes[0].replica.StateBytes(); got != capacity.MaxStateSizeFor(2<<30) {
+	if _, got := c.nodes[0].replica.StateBytes(); got != capacity.Replicated.MaxStateSizeFor(2<<30) {
 		t.Errorf("the maximum state size is %d bytes, want that of a node with 2 GiB", got)
 	}
 }

@@ -255,7 +255,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	}
 	mc := membership.DefaultConfig()
 	mc.ID, mc.DeadAfter, mc.StableFor, mc.Stats = n.id, cfg.DeadAfter, cfg.stableFor, n.peerLastEntry
-	mc.CanVote = n.peerCanVote
+	mc.CanVote, mc.CheckGrowth, mc.PrepareGrowth = n.peerCanVote, n.checkGrowth, n.prepareGrowth
 	mc.Elect, mc.Pause, mc.SaveRemoved, mc.Removed = n.triggerElection, n.pauseProposals, n.saveRemoved, n.removedServers
 	mc.VoteDelay = n.voteDelayOf
 	n.members, err = membership.New(mc, n.raft, n.directory, n.log)
@@ -379,7 +379,7 @@ func (n *Node) gossipConfig() (gossip.Config, error) {
 	c.NodeID, c.Cluster, c.Site, c.Version = string(n.id), n.cfg.Cluster, n.cfg.Site, n.cfg.Version
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = n.cfg.RaftAddress, n.cfg.GRPCAddress, n.cfg.HTTPAddress
 	c.LogVersion, c.HasState, c.NeverVotes = uint32(fsm.NewestFormat), n.hadState, n.cfg.NeverVotes
-	c.ClusterID, c.Handshakes = n.storedCluster, n.handshakes
+	c.ClusterID, c.Handshakes, c.MemoryMiB = n.storedCluster, n.handshakes, uint32(n.cfg.MemoryBytes>>20)
 	var err error
 	c.Removed, err = n.wasRemoved()
 	return c, err

@@ -412,14 +412,23 @@ type StateUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The maximum state size.
 	MaxBytes int64 `protobuf:"varint,1,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// The memory that the state takes, including the room that is set aside for keys with a record.
+	// The memory that the state takes, including the definitions of the policies, and the room that is
+	// set aside for keys with a record.
 	UsedBytes int64 `protobuf:"varint,2,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// What each policy may take, whatever the other policies have.
 	PolicyGuaranteedBytes int64 `protobuf:"varint,3,opt,name=policy_guaranteed_bytes,json=policyGuaranteedBytes,proto3" json:"policy_guaranteed_bytes,omitempty"`
 	// The three largest policies and the three largest callers, largest first.
-	LargestUsers  []*StateUser `protobuf:"bytes,4,rep,name=largest_users,json=largestUsers,proto3" json:"largest_users,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LargestUsers []*StateUser `protobuf:"bytes,4,rep,name=largest_users,json=largestUsers,proto3" json:"largest_users,omitempty"`
+	// The size of the reserve for plans and payments, on which a policy draws when it has no other room.
+	PaidReserveBytes int64 `protobuf:"varint,5,opt,name=paid_reserve_bytes,json=paidReserveBytes,proto3" json:"paid_reserve_bytes,omitempty"`
+	// How much of that reserve is used.
+	PaidUsedBytes int64 `protobuf:"varint,6,opt,name=paid_used_bytes,json=paidUsedBytes,proto3" json:"paid_used_bytes,omitempty"`
+	// Up to three policies that may deny a key because of other keys.
+	CrowdedPolicies []*CrowdedPolicy `protobuf:"bytes,7,rep,name=crowded_policies,json=crowdedPolicies,proto3" json:"crowded_policies,omitempty"`
+	// The memory that each node of a cluster with several nodes needs for the present state.
+	ClusterMemoryBytes int64 `protobuf:"varint,8,opt,name=cluster_memory_bytes,json=clusterMemoryBytes,proto3" json:"cluster_memory_bytes,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *StateUsage) Reset() {
@@ -480,6 +489,97 @@ func (x *StateUsage) GetLargestUsers() []*StateUser {
 	return nil
 }
 
+func (x *StateUsage) GetPaidReserveBytes() int64 {
+	if x != nil {
+		return x.PaidReserveBytes
+	}
+	return 0
+}
+
+func (x *StateUsage) GetPaidUsedBytes() int64 {
+	if x != nil {
+		return x.PaidUsedBytes
+	}
+	return 0
+}
+
+func (x *StateUsage) GetCrowdedPolicies() []*CrowdedPolicy {
+	if x != nil {
+		return x.CrowdedPolicies
+	}
+	return nil
+}
+
+func (x *StateUsage) GetClusterMemoryBytes() int64 {
+	if x != nil {
+		return x.ClusterMemoryBytes
+	}
+	return 0
+}
+
+// CrowdedPolicy is a policy that has, or has had, more keys than it can count exactly.
+type CrowdedPolicy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Which bound the policy has reached, in words that follow its name.
+	Problem string `protobuf:"bytes,2,opt,name=problem,proto3" json:"problem,omitempty"`
+	// What an operator can do.
+	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CrowdedPolicy) Reset() {
+	*x = CrowdedPolicy{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CrowdedPolicy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CrowdedPolicy) ProtoMessage() {}
+
+func (x *CrowdedPolicy) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CrowdedPolicy.ProtoReflect.Descriptor instead.
+func (*CrowdedPolicy) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *CrowdedPolicy) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CrowdedPolicy) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+func (x *CrowdedPolicy) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
 // StateUser is a policy or a caller that has records in the state.
 type StateUser struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -497,7 +597,7 @@ type StateUser struct {
 
 func (x *StateUser) Reset() {
 	*x = StateUser{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -509,7 +609,7 @@ func (x *StateUser) String() string {
 func (*StateUser) ProtoMessage() {}
 
 func (x *StateUser) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -522,7 +622,7 @@ func (x *StateUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateUser.ProtoReflect.Descriptor instead.
 func (*StateUser) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StateUser) GetKind() string {
@@ -568,7 +668,7 @@ type Bound struct {
 
 func (x *Bound) Reset() {
 	*x = Bound{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -580,7 +680,7 @@ func (x *Bound) String() string {
 func (*Bound) ProtoMessage() {}
 
 func (x *Bound) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -593,7 +693,7 @@ func (x *Bound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bound.ProtoReflect.Descriptor instead.
 func (*Bound) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Bound) GetName() string {
@@ -641,7 +741,7 @@ type SetBoundsRequest struct {
 
 func (x *SetBoundsRequest) Reset() {
 	*x = SetBoundsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -653,7 +753,7 @@ func (x *SetBoundsRequest) String() string {
 func (*SetBoundsRequest) ProtoMessage() {}
 
 func (x *SetBoundsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -666,7 +766,7 @@ func (x *SetBoundsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBoundsRequest.ProtoReflect.Descriptor instead.
 func (*SetBoundsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SetBoundsRequest) GetMaxStateBytes() int64 {
@@ -684,7 +784,7 @@ type SetBoundsResponse struct {
 
 func (x *SetBoundsResponse) Reset() {
 	*x = SetBoundsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -696,7 +796,7 @@ func (x *SetBoundsResponse) String() string {
 func (*SetBoundsResponse) ProtoMessage() {}
 
 func (x *SetBoundsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -709,7 +809,7 @@ func (x *SetBoundsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBoundsResponse.ProtoReflect.Descriptor instead.
 func (*SetBoundsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 type BootstrapResponse struct {
@@ -728,7 +828,7 @@ type BootstrapResponse struct {
 
 func (x *BootstrapResponse) Reset() {
 	*x = BootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -740,7 +840,7 @@ func (x *BootstrapResponse) String() string {
 func (*BootstrapResponse) ProtoMessage() {}
 
 func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -753,7 +853,7 @@ func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BootstrapResponse.ProtoReflect.Descriptor instead.
 func (*BootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *BootstrapResponse) GetClusterId() string {
@@ -800,7 +900,7 @@ type PrepareBootstrapRequest struct {
 
 func (x *PrepareBootstrapRequest) Reset() {
 	*x = PrepareBootstrapRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -812,7 +912,7 @@ func (x *PrepareBootstrapRequest) String() string {
 func (*PrepareBootstrapRequest) ProtoMessage() {}
 
 func (x *PrepareBootstrapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -825,7 +925,7 @@ func (x *PrepareBootstrapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareBootstrapRequest.ProtoReflect.Descriptor instead.
 func (*PrepareBootstrapRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PrepareBootstrapRequest) GetClusterId() string {
@@ -890,7 +990,7 @@ type PrepareBootstrapResponse struct {
 
 func (x *PrepareBootstrapResponse) Reset() {
 	*x = PrepareBootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -902,7 +1002,7 @@ func (x *PrepareBootstrapResponse) String() string {
 func (*PrepareBootstrapResponse) ProtoMessage() {}
 
 func (x *PrepareBootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -915,7 +1015,7 @@ func (x *PrepareBootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareBootstrapResponse.ProtoReflect.Descriptor instead.
 func (*PrepareBootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PrepareBootstrapResponse) GetServerId() string {
@@ -1027,7 +1127,7 @@ type GossipPeer struct {
 
 func (x *GossipPeer) Reset() {
 	*x = GossipPeer{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1039,7 +1139,7 @@ func (x *GossipPeer) String() string {
 func (*GossipPeer) ProtoMessage() {}
 
 func (x *GossipPeer) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1052,7 +1152,7 @@ func (x *GossipPeer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipPeer.ProtoReflect.Descriptor instead.
 func (*GossipPeer) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GossipPeer) GetServerId() string {
@@ -1079,7 +1179,7 @@ type StageBootstrapRequest struct {
 
 func (x *StageBootstrapRequest) Reset() {
 	*x = StageBootstrapRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1091,7 +1191,7 @@ func (x *StageBootstrapRequest) String() string {
 func (*StageBootstrapRequest) ProtoMessage() {}
 
 func (x *StageBootstrapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1104,7 +1204,7 @@ func (x *StageBootstrapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageBootstrapRequest.ProtoReflect.Descriptor instead.
 func (*StageBootstrapRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StageBootstrapRequest) GetEntry() []byte {
@@ -1122,7 +1222,7 @@ type StageBootstrapResponse struct {
 
 func (x *StageBootstrapResponse) Reset() {
 	*x = StageBootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +1234,7 @@ func (x *StageBootstrapResponse) String() string {
 func (*StageBootstrapResponse) ProtoMessage() {}
 
 func (x *StageBootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,7 +1247,7 @@ func (x *StageBootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageBootstrapResponse.ProtoReflect.Descriptor instead.
 func (*StageBootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 type StatusRequest struct {
@@ -1158,7 +1258,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1170,7 +1270,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1183,7 +1283,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 type StatusResponse struct {
@@ -1263,7 +1363,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1275,7 +1375,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1388,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *StatusResponse) GetNodeId() string {
@@ -1547,7 +1647,7 @@ type SiteSurvival struct {
 
 func (x *SiteSurvival) Reset() {
 	*x = SiteSurvival{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1559,7 +1659,7 @@ func (x *SiteSurvival) String() string {
 func (*SiteSurvival) ProtoMessage() {}
 
 func (x *SiteSurvival) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1572,7 +1672,7 @@ func (x *SiteSurvival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SiteSurvival.ProtoReflect.Descriptor instead.
 func (*SiteSurvival) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SiteSurvival) GetSurvives() bool {
@@ -1622,7 +1722,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1634,7 +1734,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1647,7 +1747,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Condition) GetCause() string {
@@ -1724,7 +1824,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1736,7 +1836,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1749,7 +1849,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Member) GetNodeId() string {
@@ -1888,7 +1988,7 @@ type Alarm struct {
 
 func (x *Alarm) Reset() {
 	*x = Alarm{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1900,7 +2000,7 @@ func (x *Alarm) String() string {
 func (*Alarm) ProtoMessage() {}
 
 func (x *Alarm) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1913,7 +2013,7 @@ func (x *Alarm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alarm.ProtoReflect.Descriptor instead.
 func (*Alarm) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Alarm) GetKind() string {
@@ -1960,7 +2060,7 @@ type GetPoliciesRequest struct {
 
 func (x *GetPoliciesRequest) Reset() {
 	*x = GetPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1972,7 +2072,7 @@ func (x *GetPoliciesRequest) String() string {
 func (*GetPoliciesRequest) ProtoMessage() {}
 
 func (x *GetPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1985,7 +2085,7 @@ func (x *GetPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*GetPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetPoliciesRequest) GetNames() []string {
@@ -2025,7 +2125,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2037,7 +2137,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2050,7 +2150,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListPoliciesRequest) GetSearch() string {
@@ -2093,7 +2193,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2105,7 +2205,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2118,7 +2218,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*PolicyStatus {
@@ -2144,7 +2244,7 @@ type GetTrafficRequest struct {
 
 func (x *GetTrafficRequest) Reset() {
 	*x = GetTrafficRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2256,7 @@ func (x *GetTrafficRequest) String() string {
 func (*GetTrafficRequest) ProtoMessage() {}
 
 func (x *GetTrafficRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +2269,7 @@ func (x *GetTrafficRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTrafficRequest.ProtoReflect.Descriptor instead.
 func (*GetTrafficRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetTrafficRequest) GetQuery() *TrafficQuery {
@@ -2199,7 +2299,7 @@ type GetTrafficResponse struct {
 
 func (x *GetTrafficResponse) Reset() {
 	*x = GetTrafficResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2211,7 +2311,7 @@ func (x *GetTrafficResponse) String() string {
 func (*GetTrafficResponse) ProtoMessage() {}
 
 func (x *GetTrafficResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2224,7 +2324,7 @@ func (x *GetTrafficResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTrafficResponse.ProtoReflect.Descriptor instead.
 func (*GetTrafficResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetTrafficResponse) GetTraffic() *RecentTraffic {
@@ -2277,7 +2377,7 @@ type GetActivityRequest struct {
 
 func (x *GetActivityRequest) Reset() {
 	*x = GetActivityRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2289,7 +2389,7 @@ func (x *GetActivityRequest) String() string {
 func (*GetActivityRequest) ProtoMessage() {}
 
 func (x *GetActivityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2302,7 +2402,7 @@ func (x *GetActivityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetActivityRequest.ProtoReflect.Descriptor instead.
 func (*GetActivityRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 type GetActivityResponse struct {
@@ -2316,7 +2416,7 @@ type GetActivityResponse struct {
 
 func (x *GetActivityResponse) Reset() {
 	*x = GetActivityResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2328,7 +2428,7 @@ func (x *GetActivityResponse) String() string {
 func (*GetActivityResponse) ProtoMessage() {}
 
 func (x *GetActivityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2341,7 +2441,7 @@ func (x *GetActivityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetActivityResponse.ProtoReflect.Descriptor instead.
 func (*GetActivityResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetActivityResponse) GetJson() string {
@@ -2365,7 +2465,7 @@ type GetPolicyHistoryRequest struct {
 
 func (x *GetPolicyHistoryRequest) Reset() {
 	*x = GetPolicyHistoryRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2377,7 +2477,7 @@ func (x *GetPolicyHistoryRequest) String() string {
 func (*GetPolicyHistoryRequest) ProtoMessage() {}
 
 func (x *GetPolicyHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2390,7 +2490,7 @@ func (x *GetPolicyHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetPolicyHistoryRequest) GetName() string {
@@ -2429,7 +2529,7 @@ type GetPolicyHistoryResponse struct {
 
 func (x *GetPolicyHistoryResponse) Reset() {
 	*x = GetPolicyHistoryResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2441,7 +2541,7 @@ func (x *GetPolicyHistoryResponse) String() string {
 func (*GetPolicyHistoryResponse) ProtoMessage() {}
 
 func (x *GetPolicyHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2454,7 +2554,7 @@ func (x *GetPolicyHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetPolicyHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *GetPolicyHistoryResponse) GetVersions() []*PolicyVersion {
@@ -2518,7 +2618,7 @@ type PolicyVersion struct {
 
 func (x *PolicyVersion) Reset() {
 	*x = PolicyVersion{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2530,7 +2630,7 @@ func (x *PolicyVersion) String() string {
 func (*PolicyVersion) ProtoMessage() {}
 
 func (x *PolicyVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2543,7 +2643,7 @@ func (x *PolicyVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyVersion.ProtoReflect.Descriptor instead.
 func (*PolicyVersion) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *PolicyVersion) GetVersion() uint64 {
@@ -2671,7 +2771,7 @@ type GetPoliciesResponse struct {
 
 func (x *GetPoliciesResponse) Reset() {
 	*x = GetPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2683,7 +2783,7 @@ func (x *GetPoliciesResponse) String() string {
 func (*GetPoliciesResponse) ProtoMessage() {}
 
 func (x *GetPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2696,7 +2796,7 @@ func (x *GetPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*GetPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetPoliciesResponse) GetVersion() uint64 {
@@ -2783,7 +2883,8 @@ type Policy struct {
 	// If true, the policy or window is in shadow mode: it counts as if it were enforced, but admits the
 	// requests that it would deny.
 	Shadow bool `protobuf:"varint,70,opt,name=shadow,proto3" json:"shadow,omitempty"`
-	// The maximum number of keys that the policy tracks at the same time.
+	// The maximum number of keys that the policy tracks at the same time. 0 means that only the
+	// maximum state size bounds them.
 	MaxKeys int64 `protobuf:"varint,5,opt,name=max_keys,json=maxKeys,proto3" json:"max_keys,omitempty"`
 	// How the requests of new keys beyond max_keys are decided: sketch, deny or allow. An empty string
 	// means sketch.
@@ -2809,7 +2910,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2821,7 +2922,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2834,7 +2935,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Policy) GetName() string {
@@ -3040,7 +3141,7 @@ type PolicyOrigin struct {
 
 func (x *PolicyOrigin) Reset() {
 	*x = PolicyOrigin{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3052,7 +3153,7 @@ func (x *PolicyOrigin) String() string {
 func (*PolicyOrigin) ProtoMessage() {}
 
 func (x *PolicyOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3065,7 +3166,7 @@ func (x *PolicyOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyOrigin.ProtoReflect.Descriptor instead.
 func (*PolicyOrigin) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PolicyOrigin) GetStrategy() string {
@@ -3098,7 +3199,7 @@ type LimitSize struct {
 
 func (x *LimitSize) Reset() {
 	*x = LimitSize{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3110,7 +3211,7 @@ func (x *LimitSize) String() string {
 func (*LimitSize) ProtoMessage() {}
 
 func (x *LimitSize) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3123,7 +3224,7 @@ func (x *LimitSize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitSize.ProtoReflect.Descriptor instead.
 func (*LimitSize) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *LimitSize) GetUnlimited() bool {
@@ -3201,7 +3302,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3213,7 +3314,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3226,7 +3327,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Rule) GetEntries() string {
@@ -3359,7 +3460,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3371,7 +3472,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3384,7 +3485,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Rate) GetLimit() float64 {
@@ -3451,7 +3552,7 @@ type Leasing struct {
 
 func (x *Leasing) Reset() {
 	*x = Leasing{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3463,7 +3564,7 @@ func (x *Leasing) String() string {
 func (*Leasing) ProtoMessage() {}
 
 func (x *Leasing) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3476,7 +3577,7 @@ func (x *Leasing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leasing.ProtoReflect.Descriptor instead.
 func (*Leasing) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Leasing) GetNever() bool {
@@ -3562,7 +3663,7 @@ type Concurrency struct {
 
 func (x *Concurrency) Reset() {
 	*x = Concurrency{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3574,7 +3675,7 @@ func (x *Concurrency) String() string {
 func (*Concurrency) ProtoMessage() {}
 
 func (x *Concurrency) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3587,7 +3688,7 @@ func (x *Concurrency) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Concurrency.ProtoReflect.Descriptor instead.
 func (*Concurrency) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Concurrency) GetMinLimit() int64 {
@@ -3701,7 +3802,7 @@ type Cadence struct {
 
 func (x *Cadence) Reset() {
 	*x = Cadence{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3713,7 +3814,7 @@ func (x *Cadence) String() string {
 func (*Cadence) ProtoMessage() {}
 
 func (x *Cadence) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3726,7 +3827,7 @@ func (x *Cadence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cadence.ProtoReflect.Descriptor instead.
 func (*Cadence) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Cadence) GetKind() string {
@@ -3800,7 +3901,7 @@ type PolicyStatus struct {
 
 func (x *PolicyStatus) Reset() {
 	*x = PolicyStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3812,7 +3913,7 @@ func (x *PolicyStatus) String() string {
 func (*PolicyStatus) ProtoMessage() {}
 
 func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3825,7 +3926,7 @@ func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyStatus.ProtoReflect.Descriptor instead.
 func (*PolicyStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PolicyStatus) GetPolicy() *Policy {
@@ -3885,7 +3986,7 @@ type PolicyCounters struct {
 
 func (x *PolicyCounters) Reset() {
 	*x = PolicyCounters{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3897,7 +3998,7 @@ func (x *PolicyCounters) String() string {
 func (*PolicyCounters) ProtoMessage() {}
 
 func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3910,7 +4011,7 @@ func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyCounters.ProtoReflect.Descriptor instead.
 func (*PolicyCounters) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PolicyCounters) GetLiveKeys() int64 {
@@ -3998,7 +4099,7 @@ type Staleness struct {
 
 func (x *Staleness) Reset() {
 	*x = Staleness{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4010,7 +4111,7 @@ func (x *Staleness) String() string {
 func (*Staleness) ProtoMessage() {}
 
 func (x *Staleness) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4023,7 +4124,7 @@ func (x *Staleness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staleness.ProtoReflect.Descriptor instead.
 func (*Staleness) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Staleness) GetNodeId() string {
@@ -4064,7 +4165,7 @@ type GetOccupancyRequest struct {
 
 func (x *GetOccupancyRequest) Reset() {
 	*x = GetOccupancyRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4076,7 +4177,7 @@ func (x *GetOccupancyRequest) String() string {
 func (*GetOccupancyRequest) ProtoMessage() {}
 
 func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4089,7 +4190,7 @@ func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyRequest.ProtoReflect.Descriptor instead.
 func (*GetOccupancyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GetOccupancyRequest) GetPolicy() string {
@@ -4158,7 +4259,7 @@ type GetOccupancyResponse struct {
 
 func (x *GetOccupancyResponse) Reset() {
 	*x = GetOccupancyResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4170,7 +4271,7 @@ func (x *GetOccupancyResponse) String() string {
 func (*GetOccupancyResponse) ProtoMessage() {}
 
 func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4183,7 +4284,7 @@ func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyResponse.ProtoReflect.Descriptor instead.
 func (*GetOccupancyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetOccupancyResponse) GetLimit() int64 {
@@ -4303,7 +4404,7 @@ type RevokeHolderRequest struct {
 
 func (x *RevokeHolderRequest) Reset() {
 	*x = RevokeHolderRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4315,7 +4416,7 @@ func (x *RevokeHolderRequest) String() string {
 func (*RevokeHolderRequest) ProtoMessage() {}
 
 func (x *RevokeHolderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4328,7 +4429,7 @@ func (x *RevokeHolderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeHolderRequest.ProtoReflect.Descriptor instead.
 func (*RevokeHolderRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RevokeHolderRequest) GetPolicy() string {
@@ -4355,7 +4456,7 @@ type RevokeHolderResponse struct {
 
 func (x *RevokeHolderResponse) Reset() {
 	*x = RevokeHolderResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4367,7 +4468,7 @@ func (x *RevokeHolderResponse) String() string {
 func (*RevokeHolderResponse) ProtoMessage() {}
 
 func (x *RevokeHolderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4380,7 +4481,7 @@ func (x *RevokeHolderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeHolderResponse.ProtoReflect.Descriptor instead.
 func (*RevokeHolderResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RevokeHolderResponse) GetHolder() *Ticket {
@@ -4412,7 +4513,7 @@ type EdgeShare struct {
 
 func (x *EdgeShare) Reset() {
 	*x = EdgeShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4424,7 +4525,7 @@ func (x *EdgeShare) String() string {
 func (*EdgeShare) ProtoMessage() {}
 
 func (x *EdgeShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4437,7 +4538,7 @@ func (x *EdgeShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EdgeShare.ProtoReflect.Descriptor instead.
 func (*EdgeShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *EdgeShare) GetEdge() string {
@@ -4522,7 +4623,7 @@ type Ticket struct {
 
 func (x *Ticket) Reset() {
 	*x = Ticket{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4534,7 +4635,7 @@ func (x *Ticket) String() string {
 func (*Ticket) ProtoMessage() {}
 
 func (x *Ticket) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4547,7 +4648,7 @@ func (x *Ticket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
 func (*Ticket) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Ticket) GetHolder() string {
@@ -4598,7 +4699,7 @@ type GetFairSharesRequest struct {
 
 func (x *GetFairSharesRequest) Reset() {
 	*x = GetFairSharesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4610,7 +4711,7 @@ func (x *GetFairSharesRequest) String() string {
 func (*GetFairSharesRequest) ProtoMessage() {}
 
 func (x *GetFairSharesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4623,7 +4724,7 @@ func (x *GetFairSharesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetFairSharesRequest.ProtoReflect.Descriptor instead.
 func (*GetFairSharesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GetFairSharesRequest) GetPolicy() string {
@@ -4664,7 +4765,7 @@ type GetFairSharesResponse struct {
 
 func (x *GetFairSharesResponse) Reset() {
 	*x = GetFairSharesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4676,7 +4777,7 @@ func (x *GetFairSharesResponse) String() string {
 func (*GetFairSharesResponse) ProtoMessage() {}
 
 func (x *GetFairSharesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4689,7 +4790,7 @@ func (x *GetFairSharesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetFairSharesResponse.ProtoReflect.Descriptor instead.
 func (*GetFairSharesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *GetFairSharesResponse) GetClockMs() int64 {
@@ -4786,7 +4887,7 @@ type TenantFairShare struct {
 
 func (x *TenantFairShare) Reset() {
 	*x = TenantFairShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4798,7 +4899,7 @@ func (x *TenantFairShare) String() string {
 func (*TenantFairShare) ProtoMessage() {}
 
 func (x *TenantFairShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4811,7 +4912,7 @@ func (x *TenantFairShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantFairShare.ProtoReflect.Descriptor instead.
 func (*TenantFairShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TenantFairShare) GetTenant() string {
@@ -4892,7 +4993,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4904,7 +5005,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4917,7 +5018,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 type SaveSnapshotResponse struct {
@@ -4930,7 +5031,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4942,7 +5043,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4955,7 +5056,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -4993,7 +5094,7 @@ type ApplyPoliciesRequest struct {
 
 func (x *ApplyPoliciesRequest) Reset() {
 	*x = ApplyPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5005,7 +5106,7 @@ func (x *ApplyPoliciesRequest) String() string {
 func (*ApplyPoliciesRequest) ProtoMessage() {}
 
 func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5018,7 +5119,7 @@ func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ApplyPoliciesRequest) GetPut() []*Policy {
@@ -5080,7 +5181,7 @@ type ApplyPoliciesResponse struct {
 
 func (x *ApplyPoliciesResponse) Reset() {
 	*x = ApplyPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5092,7 +5193,7 @@ func (x *ApplyPoliciesResponse) String() string {
 func (*ApplyPoliciesResponse) ProtoMessage() {}
 
 func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5105,7 +5206,7 @@ func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ApplyPoliciesResponse) GetVersion() uint64 {
@@ -5129,7 +5230,7 @@ type PreviewPoliciesRequest struct {
 
 func (x *PreviewPoliciesRequest) Reset() {
 	*x = PreviewPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5141,7 +5242,7 @@ func (x *PreviewPoliciesRequest) String() string {
 func (*PreviewPoliciesRequest) ProtoMessage() {}
 
 func (x *PreviewPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5154,7 +5255,7 @@ func (x *PreviewPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PreviewPoliciesRequest) GetPut() []*Policy {
@@ -5193,7 +5294,7 @@ type PreviewPoliciesResponse struct {
 
 func (x *PreviewPoliciesResponse) Reset() {
 	*x = PreviewPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5205,7 +5306,7 @@ func (x *PreviewPoliciesResponse) String() string {
 func (*PreviewPoliciesResponse) ProtoMessage() {}
 
 func (x *PreviewPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5218,7 +5319,7 @@ func (x *PreviewPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PreviewPoliciesResponse) GetVersion() uint64 {
@@ -5281,7 +5382,7 @@ type UsageEffect struct {
 
 func (x *UsageEffect) Reset() {
 	*x = UsageEffect{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5293,7 +5394,7 @@ func (x *UsageEffect) String() string {
 func (*UsageEffect) ProtoMessage() {}
 
 func (x *UsageEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5306,7 +5407,7 @@ func (x *UsageEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageEffect.ProtoReflect.Descriptor instead.
 func (*UsageEffect) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *UsageEffect) GetPolicy() string {
@@ -5422,7 +5523,7 @@ type RecoveryHold struct {
 
 func (x *RecoveryHold) Reset() {
 	*x = RecoveryHold{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5434,7 +5535,7 @@ func (x *RecoveryHold) String() string {
 func (*RecoveryHold) ProtoMessage() {}
 
 func (x *RecoveryHold) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5447,7 +5548,7 @@ func (x *RecoveryHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoveryHold.ProtoReflect.Descriptor instead.
 func (*RecoveryHold) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RecoveryHold) GetPolicy() string {
@@ -5497,7 +5598,7 @@ type ReopenPoliciesRequest struct {
 
 func (x *ReopenPoliciesRequest) Reset() {
 	*x = ReopenPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5509,7 +5610,7 @@ func (x *ReopenPoliciesRequest) String() string {
 func (*ReopenPoliciesRequest) ProtoMessage() {}
 
 func (x *ReopenPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5522,7 +5623,7 @@ func (x *ReopenPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReopenPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ReopenPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ReopenPoliciesRequest) GetNames() []string {
@@ -5550,7 +5651,7 @@ type ReopenPoliciesResponse struct {
 
 func (x *ReopenPoliciesResponse) Reset() {
 	*x = ReopenPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5562,7 +5663,7 @@ func (x *ReopenPoliciesResponse) String() string {
 func (*ReopenPoliciesResponse) ProtoMessage() {}
 
 func (x *ReopenPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5575,7 +5676,7 @@ func (x *ReopenPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReopenPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ReopenPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ReopenPoliciesResponse) GetHolds() []*RecoveryHold {
@@ -5594,7 +5695,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5606,7 +5707,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5619,7 +5720,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *TransferLeadershipRequest) GetNodeId() string {
@@ -5638,7 +5739,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5650,7 +5751,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5663,7 +5764,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() *Leader {
@@ -5682,7 +5783,7 @@ type RemoveMemberRequest struct {
 
 func (x *RemoveMemberRequest) Reset() {
 	*x = RemoveMemberRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5694,7 +5795,7 @@ func (x *RemoveMemberRequest) String() string {
 func (*RemoveMemberRequest) ProtoMessage() {}
 
 func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5707,7 +5808,7 @@ func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
 func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RemoveMemberRequest) GetNodeId() string {
@@ -5725,7 +5826,7 @@ type RemoveMemberResponse struct {
 
 func (x *RemoveMemberResponse) Reset() {
 	*x = RemoveMemberResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5737,7 +5838,7 @@ func (x *RemoveMemberResponse) String() string {
 func (*RemoveMemberResponse) ProtoMessage() {}
 
 func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5750,7 +5851,7 @@ func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
 func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 type GetClusterVersionRequest struct {
@@ -5761,7 +5862,7 @@ type GetClusterVersionRequest struct {
 
 func (x *GetClusterVersionRequest) Reset() {
 	*x = GetClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5773,7 +5874,7 @@ func (x *GetClusterVersionRequest) String() string {
 func (*GetClusterVersionRequest) ProtoMessage() {}
 
 func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5786,7 +5887,7 @@ func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 type GetClusterVersionResponse struct {
@@ -5801,7 +5902,7 @@ type GetClusterVersionResponse struct {
 
 func (x *GetClusterVersionResponse) Reset() {
 	*x = GetClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5813,7 +5914,7 @@ func (x *GetClusterVersionResponse) String() string {
 func (*GetClusterVersionResponse) ProtoMessage() {}
 
 func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5826,7 +5927,7 @@ func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *GetClusterVersionResponse) GetClusterVersion() uint32 {
@@ -5865,7 +5966,7 @@ type VoterFormat struct {
 
 func (x *VoterFormat) Reset() {
 	*x = VoterFormat{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5877,7 +5978,7 @@ func (x *VoterFormat) String() string {
 func (*VoterFormat) ProtoMessage() {}
 
 func (x *VoterFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5890,7 +5991,7 @@ func (x *VoterFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterFormat.ProtoReflect.Descriptor instead.
 func (*VoterFormat) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *VoterFormat) GetNodeId() string {
@@ -5925,7 +6026,7 @@ type AcceptClockRequest struct {
 
 func (x *AcceptClockRequest) Reset() {
 	*x = AcceptClockRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5937,7 +6038,7 @@ func (x *AcceptClockRequest) String() string {
 func (*AcceptClockRequest) ProtoMessage() {}
 
 func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5950,7 +6051,7 @@ func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptClockRequest.ProtoReflect.Descriptor instead.
 func (*AcceptClockRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *AcceptClockRequest) GetLagMs() int64 {
@@ -5971,7 +6072,7 @@ type AcceptClockResponse struct {
 
 func (x *AcceptClockResponse) Reset() {
 	*x = AcceptClockResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5983,7 +6084,7 @@ func (x *AcceptClockResponse) String() string {
 func (*AcceptClockResponse) ProtoMessage() {}
 
 func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5996,7 +6097,7 @@ func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptClockResponse.ProtoReflect.Descriptor instead.
 func (*AcceptClockResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *AcceptClockResponse) GetFromMs() int64 {
@@ -6023,7 +6124,7 @@ type RaiseClusterVersionRequest struct {
 
 func (x *RaiseClusterVersionRequest) Reset() {
 	*x = RaiseClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6035,7 +6136,7 @@ func (x *RaiseClusterVersionRequest) String() string {
 func (*RaiseClusterVersionRequest) ProtoMessage() {}
 
 func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6048,7 +6149,7 @@ func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *RaiseClusterVersionRequest) GetTo() uint32 {
@@ -6067,7 +6168,7 @@ type RaiseClusterVersionResponse struct {
 
 func (x *RaiseClusterVersionResponse) Reset() {
 	*x = RaiseClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6079,7 +6180,7 @@ func (x *RaiseClusterVersionResponse) String() string {
 func (*RaiseClusterVersionResponse) ProtoMessage() {}
 
 func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6092,7 +6193,7 @@ func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *RaiseClusterVersionResponse) GetClusterVersion() uint32 {
@@ -6110,7 +6211,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6122,7 +6223,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6135,7 +6236,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 type DigestResponse struct {
@@ -6150,7 +6251,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6162,7 +6263,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6175,7 +6276,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -6212,7 +6313,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6224,7 +6325,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6237,7 +6338,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -6269,7 +6370,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6281,7 +6382,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6294,7 +6395,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 type StatsResponse struct {
@@ -6335,7 +6436,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6347,7 +6448,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6360,7 +6461,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -6494,7 +6595,7 @@ type DiskSpeed struct {
 
 func (x *DiskSpeed) Reset() {
 	*x = DiskSpeed{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6506,7 +6607,7 @@ func (x *DiskSpeed) String() string {
 func (*DiskSpeed) ProtoMessage() {}
 
 func (x *DiskSpeed) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6519,7 +6620,7 @@ func (x *DiskSpeed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskSpeed.ProtoReflect.Descriptor instead.
 func (*DiskSpeed) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *DiskSpeed) GetLevel() DiskSpeedLevel {
@@ -6550,7 +6651,7 @@ type RecentRequests struct {
 
 func (x *RecentRequests) Reset() {
 	*x = RecentRequests{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6562,7 +6663,7 @@ func (x *RecentRequests) String() string {
 func (*RecentRequests) ProtoMessage() {}
 
 func (x *RecentRequests) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6575,7 +6676,7 @@ func (x *RecentRequests) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecentRequests.ProtoReflect.Descriptor instead.
 func (*RecentRequests) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RecentRequests) GetTotal() int64 {
@@ -6608,7 +6709,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6620,7 +6721,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6633,7 +6734,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -6673,7 +6774,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6685,7 +6786,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6698,7 +6799,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -6716,7 +6817,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6728,7 +6829,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6741,7 +6842,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 type TickRequest struct {
@@ -6752,7 +6853,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6764,7 +6865,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6777,7 +6878,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 type TickResponse struct {
@@ -6790,7 +6891,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6802,7 +6903,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6815,7 +6916,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -6834,7 +6935,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6846,7 +6947,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6859,7 +6960,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -6878,7 +6979,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6890,7 +6991,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6903,7 +7004,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -6923,7 +7024,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6935,7 +7036,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6948,7 +7049,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -6970,7 +7071,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6982,7 +7083,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6995,7 +7096,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -7029,7 +7130,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7041,7 +7142,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7054,7 +7155,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -7105,7 +7206,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7117,7 +7218,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7130,7 +7231,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -7168,7 +7269,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7180,7 +7281,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7193,7 +7294,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -7254,7 +7355,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7266,7 +7367,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7279,7 +7380,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -7383,7 +7484,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7395,7 +7496,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7408,7 +7509,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -7580,7 +7681,7 @@ type AuditedKeyChange struct {
 
 func (x *AuditedKeyChange) Reset() {
 	*x = AuditedKeyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7592,7 +7693,7 @@ func (x *AuditedKeyChange) String() string {
 func (*AuditedKeyChange) ProtoMessage() {}
 
 func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7605,7 +7706,7 @@ func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditedKeyChange.ProtoReflect.Descriptor instead.
 func (*AuditedKeyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *AuditedKeyChange) GetKey() string {
@@ -7641,7 +7742,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7653,7 +7754,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7666,7 +7767,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -7693,7 +7794,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7705,7 +7806,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7718,7 +7819,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -7738,7 +7839,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7750,7 +7851,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7763,7 +7864,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -7798,14 +7899,22 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12,\n" +
 	"\x05state\x18\x02 \x01(\v2\x16.tkcoord.v1.StateUsageR\x05state\x122\n" +
 	"\vnode_bounds\x18\x03 \x03(\v2\x11.tkcoord.v1.BoundR\n" +
-	"nodeBounds\"\xbc\x01\n" +
+	"nodeBounds\"\x8a\x03\n" +
 	"\n" +
 	"StateUsage\x12\x1b\n" +
 	"\tmax_bytes\x18\x01 \x01(\x03R\bmaxBytes\x12\x1d\n" +
 	"\n" +
 	"used_bytes\x18\x02 \x01(\x03R\tusedBytes\x126\n" +
 	"\x17policy_guaranteed_bytes\x18\x03 \x01(\x03R\x15policyGuaranteedBytes\x12:\n" +
-	"\rlargest_users\x18\x04 \x03(\v2\x15.tkcoord.v1.StateUserR\flargestUsers\"q\n" +
+	"\rlargest_users\x18\x04 \x03(\v2\x15.tkcoord.v1.StateUserR\flargestUsers\x12,\n" +
+	"\x12paid_reserve_bytes\x18\x05 \x01(\x03R\x10paidReserveBytes\x12&\n" +
+	"\x0fpaid_used_bytes\x18\x06 \x01(\x03R\rpaidUsedBytes\x12D\n" +
+	"\x10crowded_policies\x18\a \x03(\v2\x19.tkcoord.v1.CrowdedPolicyR\x0fcrowdedPolicies\x120\n" +
+	"\x14cluster_memory_bytes\x18\b \x01(\x03R\x12clusterMemoryBytes\"U\n" +
+	"\rCrowdedPolicy\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\aproblem\x18\x02 \x01(\tR\aproblem\x12\x16\n" +
+	"\x06advice\x18\x03 \x01(\tR\x06advice\"q\n" +
 	"\tStateUser\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
@@ -8469,7 +8578,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 101)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 102)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskSpeedLevel)(0),                 // 0: tkcoord.v1.DiskSpeedLevel
 	(DiskLevel)(0),                      // 1: tkcoord.v1.DiskLevel
@@ -8478,238 +8587,240 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*GetBoundsRequest)(nil),            // 4: tkcoord.v1.GetBoundsRequest
 	(*GetBoundsResponse)(nil),           // 5: tkcoord.v1.GetBoundsResponse
 	(*StateUsage)(nil),                  // 6: tkcoord.v1.StateUsage
-	(*StateUser)(nil),                   // 7: tkcoord.v1.StateUser
-	(*Bound)(nil),                       // 8: tkcoord.v1.Bound
-	(*SetBoundsRequest)(nil),            // 9: tkcoord.v1.SetBoundsRequest
-	(*SetBoundsResponse)(nil),           // 10: tkcoord.v1.SetBoundsResponse
-	(*BootstrapResponse)(nil),           // 11: tkcoord.v1.BootstrapResponse
-	(*PrepareBootstrapRequest)(nil),     // 12: tkcoord.v1.PrepareBootstrapRequest
-	(*PrepareBootstrapResponse)(nil),    // 13: tkcoord.v1.PrepareBootstrapResponse
-	(*GossipPeer)(nil),                  // 14: tkcoord.v1.GossipPeer
-	(*StageBootstrapRequest)(nil),       // 15: tkcoord.v1.StageBootstrapRequest
-	(*StageBootstrapResponse)(nil),      // 16: tkcoord.v1.StageBootstrapResponse
-	(*StatusRequest)(nil),               // 17: tkcoord.v1.StatusRequest
-	(*StatusResponse)(nil),              // 18: tkcoord.v1.StatusResponse
-	(*SiteSurvival)(nil),                // 19: tkcoord.v1.SiteSurvival
-	(*Condition)(nil),                   // 20: tkcoord.v1.Condition
-	(*Member)(nil),                      // 21: tkcoord.v1.Member
-	(*Alarm)(nil),                       // 22: tkcoord.v1.Alarm
-	(*GetPoliciesRequest)(nil),          // 23: tkcoord.v1.GetPoliciesRequest
-	(*ListPoliciesRequest)(nil),         // 24: tkcoord.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),        // 25: tkcoord.v1.ListPoliciesResponse
-	(*GetTrafficRequest)(nil),           // 26: tkcoord.v1.GetTrafficRequest
-	(*GetTrafficResponse)(nil),          // 27: tkcoord.v1.GetTrafficResponse
-	(*GetActivityRequest)(nil),          // 28: tkcoord.v1.GetActivityRequest
-	(*GetActivityResponse)(nil),         // 29: tkcoord.v1.GetActivityResponse
-	(*GetPolicyHistoryRequest)(nil),     // 30: tkcoord.v1.GetPolicyHistoryRequest
-	(*GetPolicyHistoryResponse)(nil),    // 31: tkcoord.v1.GetPolicyHistoryResponse
-	(*PolicyVersion)(nil),               // 32: tkcoord.v1.PolicyVersion
-	(*GetPoliciesResponse)(nil),         // 33: tkcoord.v1.GetPoliciesResponse
-	(*Policy)(nil),                      // 34: tkcoord.v1.Policy
-	(*PolicyOrigin)(nil),                // 35: tkcoord.v1.PolicyOrigin
-	(*LimitSize)(nil),                   // 36: tkcoord.v1.LimitSize
-	(*Rule)(nil),                        // 37: tkcoord.v1.Rule
-	(*Rate)(nil),                        // 38: tkcoord.v1.Rate
-	(*Leasing)(nil),                     // 39: tkcoord.v1.Leasing
-	(*Concurrency)(nil),                 // 40: tkcoord.v1.Concurrency
-	(*Cadence)(nil),                     // 41: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),                // 42: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),              // 43: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                   // 44: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),         // 45: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),        // 46: tkcoord.v1.GetOccupancyResponse
-	(*RevokeHolderRequest)(nil),         // 47: tkcoord.v1.RevokeHolderRequest
-	(*RevokeHolderResponse)(nil),        // 48: tkcoord.v1.RevokeHolderResponse
-	(*EdgeShare)(nil),                   // 49: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                      // 50: tkcoord.v1.Ticket
-	(*GetFairSharesRequest)(nil),        // 51: tkcoord.v1.GetFairSharesRequest
-	(*GetFairSharesResponse)(nil),       // 52: tkcoord.v1.GetFairSharesResponse
-	(*TenantFairShare)(nil),             // 53: tkcoord.v1.TenantFairShare
-	(*SaveSnapshotRequest)(nil),         // 54: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),        // 55: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),        // 56: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),       // 57: tkcoord.v1.ApplyPoliciesResponse
-	(*PreviewPoliciesRequest)(nil),      // 58: tkcoord.v1.PreviewPoliciesRequest
-	(*PreviewPoliciesResponse)(nil),     // 59: tkcoord.v1.PreviewPoliciesResponse
-	(*UsageEffect)(nil),                 // 60: tkcoord.v1.UsageEffect
-	(*RecoveryHold)(nil),                // 61: tkcoord.v1.RecoveryHold
-	(*ReopenPoliciesRequest)(nil),       // 62: tkcoord.v1.ReopenPoliciesRequest
-	(*ReopenPoliciesResponse)(nil),      // 63: tkcoord.v1.ReopenPoliciesResponse
-	(*TransferLeadershipRequest)(nil),   // 64: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 65: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),         // 66: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),        // 67: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 68: tkcoord.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil),   // 69: tkcoord.v1.GetClusterVersionResponse
-	(*VoterFormat)(nil),                 // 70: tkcoord.v1.VoterFormat
-	(*AcceptClockRequest)(nil),          // 71: tkcoord.v1.AcceptClockRequest
-	(*AcceptClockResponse)(nil),         // 72: tkcoord.v1.AcceptClockResponse
-	(*RaiseClusterVersionRequest)(nil),  // 73: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 74: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 75: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 76: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 77: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 78: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 79: tkcoord.v1.StatsResponse
-	(*DiskSpeed)(nil),                   // 80: tkcoord.v1.DiskSpeed
-	(*RecentRequests)(nil),              // 81: tkcoord.v1.RecentRequests
-	(*DiskStatus)(nil),                  // 82: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 83: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 84: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 85: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 86: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 87: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 88: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 89: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 90: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 91: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 92: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 93: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 94: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 95: tkcoord.v1.AuditRecord
-	(*AuditedKeyChange)(nil),            // 96: tkcoord.v1.AuditedKeyChange
-	(*PolicyChange)(nil),                // 97: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 98: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 99: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 100: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 101: tkcoord.v1.Policy.PatternsEntry
-	nil,                                 // 102: tkcoord.v1.StatsResponse.FileDigestsEntry
-	(*Leader)(nil),                      // 103: tkcoord.v1.Leader
-	(*TrafficQuery)(nil),                // 104: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),               // 105: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 106: tkcoord.v1.ShareTerms
+	(*CrowdedPolicy)(nil),               // 7: tkcoord.v1.CrowdedPolicy
+	(*StateUser)(nil),                   // 8: tkcoord.v1.StateUser
+	(*Bound)(nil),                       // 9: tkcoord.v1.Bound
+	(*SetBoundsRequest)(nil),            // 10: tkcoord.v1.SetBoundsRequest
+	(*SetBoundsResponse)(nil),           // 11: tkcoord.v1.SetBoundsResponse
+	(*BootstrapResponse)(nil),           // 12: tkcoord.v1.BootstrapResponse
+	(*PrepareBootstrapRequest)(nil),     // 13: tkcoord.v1.PrepareBootstrapRequest
+	(*PrepareBootstrapResponse)(nil),    // 14: tkcoord.v1.PrepareBootstrapResponse
+	(*GossipPeer)(nil),                  // 15: tkcoord.v1.GossipPeer
+	(*StageBootstrapRequest)(nil),       // 16: tkcoord.v1.StageBootstrapRequest
+	(*StageBootstrapResponse)(nil),      // 17: tkcoord.v1.StageBootstrapResponse
+	(*StatusRequest)(nil),               // 18: tkcoord.v1.StatusRequest
+	(*StatusResponse)(nil),              // 19: tkcoord.v1.StatusResponse
+	(*SiteSurvival)(nil),                // 20: tkcoord.v1.SiteSurvival
+	(*Condition)(nil),                   // 21: tkcoord.v1.Condition
+	(*Member)(nil),                      // 22: tkcoord.v1.Member
+	(*Alarm)(nil),                       // 23: tkcoord.v1.Alarm
+	(*GetPoliciesRequest)(nil),          // 24: tkcoord.v1.GetPoliciesRequest
+	(*ListPoliciesRequest)(nil),         // 25: tkcoord.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),        // 26: tkcoord.v1.ListPoliciesResponse
+	(*GetTrafficRequest)(nil),           // 27: tkcoord.v1.GetTrafficRequest
+	(*GetTrafficResponse)(nil),          // 28: tkcoord.v1.GetTrafficResponse
+	(*GetActivityRequest)(nil),          // 29: tkcoord.v1.GetActivityRequest
+	(*GetActivityResponse)(nil),         // 30: tkcoord.v1.GetActivityResponse
+	(*GetPolicyHistoryRequest)(nil),     // 31: tkcoord.v1.GetPolicyHistoryRequest
+	(*GetPolicyHistoryResponse)(nil),    // 32: tkcoord.v1.GetPolicyHistoryResponse
+	(*PolicyVersion)(nil),               // 33: tkcoord.v1.PolicyVersion
+	(*GetPoliciesResponse)(nil),         // 34: tkcoord.v1.GetPoliciesResponse
+	(*Policy)(nil),                      // 35: tkcoord.v1.Policy
+	(*PolicyOrigin)(nil),                // 36: tkcoord.v1.PolicyOrigin
+	(*LimitSize)(nil),                   // 37: tkcoord.v1.LimitSize
+	(*Rule)(nil),                        // 38: tkcoord.v1.Rule
+	(*Rate)(nil),                        // 39: tkcoord.v1.Rate
+	(*Leasing)(nil),                     // 40: tkcoord.v1.Leasing
+	(*Concurrency)(nil),                 // 41: tkcoord.v1.Concurrency
+	(*Cadence)(nil),                     // 42: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),                // 43: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),              // 44: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                   // 45: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),         // 46: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),        // 47: tkcoord.v1.GetOccupancyResponse
+	(*RevokeHolderRequest)(nil),         // 48: tkcoord.v1.RevokeHolderRequest
+	(*RevokeHolderResponse)(nil),        // 49: tkcoord.v1.RevokeHolderResponse
+	(*EdgeShare)(nil),                   // 50: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                      // 51: tkcoord.v1.Ticket
+	(*GetFairSharesRequest)(nil),        // 52: tkcoord.v1.GetFairSharesRequest
+	(*GetFairSharesResponse)(nil),       // 53: tkcoord.v1.GetFairSharesResponse
+	(*TenantFairShare)(nil),             // 54: tkcoord.v1.TenantFairShare
+	(*SaveSnapshotRequest)(nil),         // 55: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),        // 56: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),        // 57: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),       // 58: tkcoord.v1.ApplyPoliciesResponse
+	(*PreviewPoliciesRequest)(nil),      // 59: tkcoord.v1.PreviewPoliciesRequest
+	(*PreviewPoliciesResponse)(nil),     // 60: tkcoord.v1.PreviewPoliciesResponse
+	(*UsageEffect)(nil),                 // 61: tkcoord.v1.UsageEffect
+	(*RecoveryHold)(nil),                // 62: tkcoord.v1.RecoveryHold
+	(*ReopenPoliciesRequest)(nil),       // 63: tkcoord.v1.ReopenPoliciesRequest
+	(*ReopenPoliciesResponse)(nil),      // 64: tkcoord.v1.ReopenPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 65: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 66: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 67: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 68: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 69: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 70: tkcoord.v1.GetClusterVersionResponse
+	(*VoterFormat)(nil),                 // 71: tkcoord.v1.VoterFormat
+	(*AcceptClockRequest)(nil),          // 72: tkcoord.v1.AcceptClockRequest
+	(*AcceptClockResponse)(nil),         // 73: tkcoord.v1.AcceptClockResponse
+	(*RaiseClusterVersionRequest)(nil),  // 74: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 75: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 76: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 77: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 78: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 79: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 80: tkcoord.v1.StatsResponse
+	(*DiskSpeed)(nil),                   // 81: tkcoord.v1.DiskSpeed
+	(*RecentRequests)(nil),              // 82: tkcoord.v1.RecentRequests
+	(*DiskStatus)(nil),                  // 83: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 84: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 85: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 86: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 87: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 88: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 89: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 90: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 91: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 92: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 93: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 94: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 95: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 96: tkcoord.v1.AuditRecord
+	(*AuditedKeyChange)(nil),            // 97: tkcoord.v1.AuditedKeyChange
+	(*PolicyChange)(nil),                // 98: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 99: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 100: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 101: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 102: tkcoord.v1.Policy.PatternsEntry
+	nil,                                 // 103: tkcoord.v1.StatsResponse.FileDigestsEntry
+	(*Leader)(nil),                      // 104: tkcoord.v1.Leader
+	(*TrafficQuery)(nil),                // 105: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),               // 106: tkcoord.v1.RecentTraffic
+	(*ShareTerms)(nil),                  // 107: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	3,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
-	34,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
+	35,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
 	6,   // 2: tkcoord.v1.GetBoundsResponse.state:type_name -> tkcoord.v1.StateUsage
-	8,   // 3: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	7,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
-	14,  // 5: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	103, // 6: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
-	21,  // 7: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
-	22,  // 8: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	20,  // 9: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
-	6,   // 10: tkcoord.v1.StatusResponse.state:type_name -> tkcoord.v1.StateUsage
-	19,  // 11: tkcoord.v1.StatusResponse.site_survival:type_name -> tkcoord.v1.SiteSurvival
-	61,  // 12: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	42,  // 13: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	104, // 14: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
-	105, // 15: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
-	32,  // 16: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	97,  // 17: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
-	42,  // 18: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	44,  // 19: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	61,  // 20: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	41,  // 21: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	38,  // 22: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	40,  // 23: tkcoord.v1.Policy.concurrency:type_name -> tkcoord.v1.Concurrency
-	37,  // 24: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	100, // 25: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	101, // 26: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
-	34,  // 27: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
-	39,  // 28: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
-	34,  // 29: tkcoord.v1.Policy.fallback:type_name -> tkcoord.v1.Policy
-	35,  // 30: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
-	34,  // 31: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	43,  // 32: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	106, // 33: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	49,  // 34: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	50,  // 35: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	50,  // 36: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
-	50,  // 37: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
-	53,  // 38: tkcoord.v1.GetFairSharesResponse.fair_shares:type_name -> tkcoord.v1.TenantFairShare
-	34,  // 39: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	34,  // 40: tkcoord.v1.PreviewPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	60,  // 41: tkcoord.v1.PreviewPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	61,  // 42: tkcoord.v1.PreviewPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	61,  // 43: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	103, // 44: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	70,  // 45: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	77,  // 46: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	82,  // 47: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	81,  // 48: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	80,  // 49: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
-	102, // 50: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
-	0,   // 51: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
-	1,   // 52: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	95,  // 53: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	97,  // 54: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	96,  // 55: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	34,  // 56: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	34,  // 57: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	95,  // 58: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	36,  // 59: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	36,  // 60: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	17,  // 61: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	2,   // 62: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	23,  // 63: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	24,  // 64: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	26,  // 65: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	28,  // 66: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	56,  // 67: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	58,  // 68: tkcoord.v1.Admin.PreviewPolicies:input_type -> tkcoord.v1.PreviewPoliciesRequest
-	30,  // 69: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	62,  // 70: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	51,  // 71: tkcoord.v1.Admin.GetFairShares:input_type -> tkcoord.v1.GetFairSharesRequest
-	45,  // 72: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	47,  // 73: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	54,  // 74: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	64,  // 75: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	66,  // 76: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	89,  // 77: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	68,  // 78: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	73,  // 79: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	71,  // 80: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	4,   // 81: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	9,   // 82: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	93,  // 83: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	75,  // 84: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	78,  // 85: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	85,  // 86: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	83,  // 87: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	87,  // 88: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	91,  // 89: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	12,  // 90: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	15,  // 91: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	98,  // 92: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	18,  // 93: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	11,  // 94: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	33,  // 95: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	25,  // 96: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	27,  // 97: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	29,  // 98: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	57,  // 99: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	59,  // 100: tkcoord.v1.Admin.PreviewPolicies:output_type -> tkcoord.v1.PreviewPoliciesResponse
-	31,  // 101: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	63,  // 102: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	52,  // 103: tkcoord.v1.Admin.GetFairShares:output_type -> tkcoord.v1.GetFairSharesResponse
-	46,  // 104: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	48,  // 105: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	55,  // 106: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	65,  // 107: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	67,  // 108: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	90,  // 109: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	69,  // 110: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	74,  // 111: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	72,  // 112: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	5,   // 113: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	10,  // 114: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	94,  // 115: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	76,  // 116: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	79,  // 117: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	86,  // 118: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	84,  // 119: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	88,  // 120: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	92,  // 121: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	13,  // 122: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	16,  // 123: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	99,  // 124: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	93,  // [93:125] is the sub-list for method output_type
-	61,  // [61:93] is the sub-list for method input_type
-	61,  // [61:61] is the sub-list for extension type_name
-	61,  // [61:61] is the sub-list for extension extendee
-	0,   // [0:61] is the sub-list for field type_name
+	9,   // 3: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
+	8,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
+	7,   // 5: tkcoord.v1.StateUsage.crowded_policies:type_name -> tkcoord.v1.CrowdedPolicy
+	15,  // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
+	104, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	22,  // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
+	23,  // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
+	21,  // 10: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
+	6,   // 11: tkcoord.v1.StatusResponse.state:type_name -> tkcoord.v1.StateUsage
+	20,  // 12: tkcoord.v1.StatusResponse.site_survival:type_name -> tkcoord.v1.SiteSurvival
+	62,  // 13: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	43,  // 14: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	105, // 15: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
+	106, // 16: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	33,  // 17: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
+	98,  // 18: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	43,  // 19: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	45,  // 20: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	62,  // 21: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	42,  // 22: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	39,  // 23: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	41,  // 24: tkcoord.v1.Policy.concurrency:type_name -> tkcoord.v1.Concurrency
+	38,  // 25: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	101, // 26: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	102, // 27: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	35,  // 28: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
+	40,  // 29: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
+	35,  // 30: tkcoord.v1.Policy.fallback:type_name -> tkcoord.v1.Policy
+	36,  // 31: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
+	35,  // 32: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	44,  // 33: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	107, // 34: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	50,  // 35: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	51,  // 36: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	51,  // 37: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
+	51,  // 38: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
+	54,  // 39: tkcoord.v1.GetFairSharesResponse.fair_shares:type_name -> tkcoord.v1.TenantFairShare
+	35,  // 40: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	35,  // 41: tkcoord.v1.PreviewPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	61,  // 42: tkcoord.v1.PreviewPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	62,  // 43: tkcoord.v1.PreviewPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	62,  // 44: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	104, // 45: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	71,  // 46: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	78,  // 47: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	83,  // 48: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	82,  // 49: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	81,  // 50: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
+	103, // 51: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
+	0,   // 52: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
+	1,   // 53: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	96,  // 54: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	98,  // 55: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	97,  // 56: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	35,  // 57: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	35,  // 58: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	96,  // 59: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	37,  // 60: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	37,  // 61: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	18,  // 62: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	2,   // 63: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	24,  // 64: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	25,  // 65: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	27,  // 66: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	29,  // 67: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	57,  // 68: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	59,  // 69: tkcoord.v1.Admin.PreviewPolicies:input_type -> tkcoord.v1.PreviewPoliciesRequest
+	31,  // 70: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	63,  // 71: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	52,  // 72: tkcoord.v1.Admin.GetFairShares:input_type -> tkcoord.v1.GetFairSharesRequest
+	46,  // 73: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	48,  // 74: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	55,  // 75: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	65,  // 76: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	67,  // 77: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	90,  // 78: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	69,  // 79: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	74,  // 80: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	72,  // 81: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	4,   // 82: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	10,  // 83: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	94,  // 84: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	76,  // 85: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	79,  // 86: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	86,  // 87: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	84,  // 88: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	88,  // 89: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	92,  // 90: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	13,  // 91: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	16,  // 92: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	99,  // 93: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	19,  // 94: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	12,  // 95: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	34,  // 96: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	26,  // 97: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	28,  // 98: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	30,  // 99: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	58,  // 100: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	60,  // 101: tkcoord.v1.Admin.PreviewPolicies:output_type -> tkcoord.v1.PreviewPoliciesResponse
+	32,  // 102: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	64,  // 103: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	53,  // 104: tkcoord.v1.Admin.GetFairShares:output_type -> tkcoord.v1.GetFairSharesResponse
+	47,  // 105: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	49,  // 106: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	56,  // 107: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	66,  // 108: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	68,  // 109: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	91,  // 110: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	70,  // 111: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	75,  // 112: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	73,  // 113: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	5,   // 114: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	11,  // 115: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	95,  // 116: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	77,  // 117: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	80,  // 118: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	87,  // 119: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	85,  // 120: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	89,  // 121: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	93,  // 122: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	14,  // 123: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	17,  // 124: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	100, // 125: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	94,  // [94:126] is the sub-list for method output_type
+	62,  // [62:94] is the sub-list for method input_type
+	62,  // [62:62] is the sub-list for extension type_name
+	62,  // [62:62] is the sub-list for extension extendee
+	0,   // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -8719,16 +8830,16 @@ func file_tkcoord_v1_admin_proto_init() {
 	}
 	file_tkcoord_v1_edge_proto_init()
 	file_tkcoord_v1_traffic_proto_init()
-	file_tkcoord_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
-	file_tkcoord_v1_admin_proto_msgTypes[34].OneofWrappers = []any{}
-	file_tkcoord_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[22].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[35].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   101,
+			NumMessages:   102,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -173,7 +173,14 @@ func StateUsageToProto(s fsm.StateUsage) *tkcoordv1.StateUsage {
 	if s.MaxBytes == 0 {
 		return nil
 	}
-	out := &tkcoordv1.StateUsage{MaxBytes: int64(s.MaxBytes), UsedBytes: int64(s.Used), PolicyGuaranteedBytes: int64(s.PolicyGuaranteed)}
+	out := &tkcoordv1.StateUsage{
+		MaxBytes: int64(s.MaxBytes), UsedBytes: int64(s.Used), PolicyGuaranteedBytes: int64(s.PolicyGuaranteed),
+		PaidReserveBytes: int64(s.PaidReserve), PaidUsedBytes: int64(s.PaidUsed),
+		ClusterMemoryBytes: capacity.Replicated.MemoryNeededFor(int64(s.LeastMaxBytes)),
+	}
+	for _, p := range s.Crowded {
+		out.CrowdedPolicies = append(out.CrowdedPolicies, &tkcoordv1.CrowdedPolicy{Name: p.Name, Problem: p.Problem(), Advice: p.Advice()})
+	}
 	for _, u := range s.Users {
 		user := &tkcoordv1.StateUser{Kind: "policy", Name: u.Name, UsedBytes: int64(u.Bytes), RoomBytes: int64(u.Room)}
 		if u.IsCaller {

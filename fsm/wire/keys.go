@@ -105,7 +105,7 @@ func addDetails(w *tkcoordv1.KeyStatus, s *fsm.KeyStatus) {
 	for i := range s.Windows {
 		addDetails(w.Windows[i], &s.Windows[i])
 	}
-	w.OmittedHolders, w.Explanation = int64(s.OmittedHolders), explainKey(w, s.HasOverdraft)
+	w.OmittedHolders, w.Explanation = int64(s.OmittedHolders), explainKey(w, s.HasOverdraft)+explainCrowding(s)
 }
 
 const (

@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
@@ -53,6 +54,19 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		sentences = append(sentences, ExplainPendingHome(s.Home.Region))
 	}
 	return strings.Join(sentences, " ")
+}
+
+// explainCrowding returns the sentences, after a space, that say what helps a key that is denied because of other keys. It returns ""
+// for any other key.
+func explainCrowding(s *fsm.KeyStatus) string {
+	crowding := s.Crowding
+	for i := range s.Windows {
+		crowding = cmp.Or(crowding, s.Windows[i].Crowding)
+	}
+	if crowding == 0 {
+		return ""
+	}
+	return " The policy " + crowding.Problem() + ". To change that, " + crowding.Advice() + "."
 }
 
 // ExplainPendingHome says in a sentence that the named region, which is the home of a changed key, does not have the change yet.
@@ -183,8 +197,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		return denied + "the rest of the shared budget is kept for other tenants." + retry +
 			" To give the key a larger share, raise its weight."
 	case strategy.ReasonTooManyKeys:
-		return denied + "the policy has reached maxKeys, and has no room to count this key. Raise maxKeys, or give the key a record, " +
-			"since a key with a record always has room."
+		return denied + "the policy has too many keys to count this one exactly, so the usage of other keys counts against it."
 	case strategy.ReasonRecovering:
 		if s.InFlight {
 			return denied + "the cluster was recovered, and permits from before that may still be in use." + retry

@@ -4,11 +4,14 @@ import "testing"
 
 func TestDefaultMaxStateSizeIsTheLargestThatFits(t *testing.T) {
 	for _, available := range []int64{256 << 20, 2 << 30, 2<<30 - 12345, 100 << 30} {
-		if maxSize := MaxStateSizeFor(available); MemoryNeededFor(maxSize) > available || MemoryNeededFor(maxSize+1<<20) <= available {
-			t.Errorf("a node with %d bytes gets a maximum size of %d, which needs %d", available, maxSize, MemoryNeededFor(maxSize))
+		for _, l := range []Layout{SingleNode, Replicated} {
+			maxSize := l.MaxStateSizeFor(available)
+			if l.MemoryNeededFor(maxSize) > available || l.MemoryNeededFor(maxSize+1<<20) <= available {
+				t.Errorf("a node with %d bytes gets a maximum size of %d, which needs %d", available, maxSize, l.MemoryNeededFor(maxSize))
+			}
 		}
 	}
-	if got := MaxStateSizeFor(64 << 20); got != LowestMaxStateSize {
+	if got := SingleNode.MaxStateSizeFor(64 << 20); got != LowestMaxStateSize {
 		t.Errorf("a tiny node gets a maximum size of %d bytes", got)
 	}
 }

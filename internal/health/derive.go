@@ -78,6 +78,9 @@ type Facts struct {
 	// MemoryBytes is the memory that the node may use, or 0 if that is unknown. State is nil before the bootstrap.
 	MemoryBytes int64
 	State       *tkcoordv1.StateUsage
+	// Members is the number of the cluster's members. JoinRefusals says why the node, if it is the leader, adds no further ones.
+	Members      int
+	JoinRefusals []string
 
 	// ClockIsBehind is true at a leader whose cluster clock has not made up for an outage yet.
 	ClockIsBehind bool

@@ -26,6 +26,9 @@ const (
 	MemoryLow          Cause = "memory-low"
 	StateFull          Cause = "state-full"
 	StateNearlyFull    Cause = "state-nearly-full"
+	PaidReserveLow     Cause = "paid-reserve-low"
+	TooManyKeys        Cause = "too-many-keys"
+	JoinRefused        Cause = "join-refused"
 	NotServing         Cause = "not-serving"
 	Superseded         Cause = "superseded"
 	NoCluster          Cause = "no-cluster"
@@ -89,6 +92,9 @@ var causes = map[Cause]traits{
 	MemoryLow:          {title: "A node has too little memory for the maximum state size"},
 	StateFull:          {title: "The state has reached its maximum size", ofCluster: true},
 	StateNearlyFull:    {title: "The state has nearly reached its maximum size", ofCluster: true, warning: true},
+	PaidReserveLow:     {title: "The reserve for plans and payments is running out", ofCluster: true},
+	TooManyKeys:        {title: "Keys may be denied because of other keys", ofCluster: true},
+	JoinRefused:        {title: "The state does not fit a new node", ofCluster: true},
 	NotServing:         {title: "This node does not serve", unready: true, undecided: true},
 	Superseded:         {title: "The cluster was recovered without this node", unready: true, undecided: true},
 	NoCluster:          {title: "This node is in no cluster", unready: true, undecided: true},

@@ -17,6 +17,9 @@ var errNoLeader = errors.New("no leader is known")
 
 func TestDerive(t *testing.T) {
 	lowDisk := &tkcoordv1.DiskStatus{SizeBytes: 1 << 30}
+	stateWithPaid := func(bytes int64) *tkcoordv1.StateUsage {
+		return &tkcoordv1.StateUsage{PaidReserveBytes: 100, PaidUsedBytes: bytes}
+	}
 	stateWithRoom := func(bytes int64) *tkcoordv1.StateUsage {
 		user := &tkcoordv1.StateUser{Kind: "policy", Name: "api", UsedBytes: 100 << 20, RoomBytes: bytes}
 		return &tkcoordv1.StateUsage{MaxBytes: 384 << 20, LargestUsers: []*tkcoordv1.StateUser{user}}
@@ -48,6 +51,10 @@ func TestDerive(t *testing.T) {
 		"a small node":         {Facts{MemoryBytes: 1 << 30, State: stateWithRoom(80 << 20)}, "memory-low", true, true},
 		"enough memory":        {Facts{MemoryBytes: 2 << 30, State: stateWithRoom(80 << 20)}, "", true, true},
 		"a nearly full policy": {Facts{State: stateWithRoom(20 << 20)}, "state-nearly-full", true, true},
+		"a single node":        {Facts{Members: 1, MemoryBytes: 1280 << 20, State: stateWithRoom(80 << 20)}, "", true, true},
+		"one of three nodes":   {Facts{Members: 3, MemoryBytes: 1280 << 20, State: stateWithRoom(80 << 20)}, "memory-low", true, true},
+		"a few paid plans":     {Facts{State: stateWithPaid(49)}, "", true, true},
+		"half of the reserve":  {Facts{State: stateWithPaid(50)}, "paid-reserve-low", true, true},
 		"a full policy":        {Facts{State: stateWithRoom(100)}, "state-full", true, true},
 		"all disks":            {Facts{LowDisk: lowDisk, FullVoters: []string{"a", "b"}}, "disks-full disk-low", true, false},
 		"a slow disk":          {Facts{HasSlowDisk: true}, "disk-slow", true, true},

@@ -20,10 +20,10 @@ const stateAdvice = "run tkcoord operator bounds to see the largest users; if th
 
 // addMemory adds the conditions of the node's memory and of the maximum state size.
 func (d *derivation) addMemory() {
-	maxSize := d.State.GetMaxBytes()
-	if needed := capacity.MemoryNeededFor(maxSize); maxSize > 0 && d.MemoryBytes > 0 && d.MemoryBytes < needed {
+	maxSize, layout := d.State.GetMaxBytes(), capacity.LayoutOf(d.Members)
+	if needed := layout.MemoryNeededFor(maxSize); maxSize > 0 && d.MemoryBytes > 0 && d.MemoryBytes < needed {
 		advice := "give the node more memory"
-		if lower := capacity.MaxStateSizeFor(d.MemoryBytes); capacity.MemoryNeededFor(lower) <= d.MemoryBytes {
+		if lower := layout.MaxStateSizeFor(d.MemoryBytes); layout.MemoryNeededFor(lower) <= d.MemoryBytes {
 			advice += fmt.Sprintf(", or run: tkcoord operator bounds set --max-state-bytes %dMiB", lower>>20)
 		}
 		d.add(MemoryLow, fmt.Sprintf("it has %s of memory, and needs %s for the maximum state size of %s",
@@ -44,6 +44,16 @@ func (d *derivation) addMemory() {
 	if len(nearlyFull) > 0 {
 		d.add(StateNearlyFull, fmt.Sprintf("the state, of at most %s, will soon have no room for new records of %s",
 			capacity.FormatBytes(maxSize), describeUsers(nearlyFull)), stateAdvice)
+	}
+	if used, size := d.State.GetPaidUsedBytes(), d.State.GetPaidReserveBytes(); used > 0 && 2*used >= size {
+		d.add(PaidReserveLow, fmt.Sprintf("plans and payments have used %s of their reserve of %s, and will be refused when it is full",
+			capacity.FormatBytes(used), capacity.FormatBytes(size)), stateAdvice)
+	}
+	for _, p := range d.State.GetCrowdedPolicies() {
+		d.add(TooManyKeys, "policy "+p.Name+" "+p.Problem+", so it may deny a key because of other keys", p.Advice)
+	}
+	for _, refusal := range d.JoinRefusals {
+		d.add(JoinRefused, refusal, "give the nodes that much memory, and restart them; see docs/operators/sizing.md#memory")
 	}
 }
 

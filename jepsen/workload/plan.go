@@ -182,7 +182,7 @@ func (plan *planner) addLimit(p *policy.Policy, key string) {
 	}
 	plan.Streams = append(plan.Streams, above)
 	// The keys must not fill the policy's table, even if the run takes much longer than planned.
-	if keys := 20 * plan.span.Seconds() * plan.rateBelow / float64(below.RequestsPerKey); atOnce >= 1 && keys+3 <= float64(p.MaxKeys) {
+	if keys := 20 * plan.span.Seconds() * plan.rateBelow / float64(below.RequestsPerKey); atOnce >= 1 && keys+3 <= float64(p.KeyBound()) {
 		plan.Streams = append(plan.Streams, below)
 	}
 }
@@ -229,7 +229,7 @@ func (plan *planner) addFairShare(p *policy.Policy, key string) {
 	for len(tenants) < 2 {
 		tenants = append(tenants, newTenant(fmt.Sprintf("%s-tenant%d", key, len(tenants)+1)))
 	}
-	if len(tenants) >= p.MaxKeys {
+	if len(tenants) >= p.KeyBound() {
 		plan.leaveWithoutTraffic(p, fmt.Sprintf("maxKeys leaves no room for %d tenants", len(tenants)+1))
 		return
 	}
@@ -279,7 +279,7 @@ func (plan *planner) addConcurrencyLimit(p *policy.Policy, key string) {
 	below.IsAbove, below.Gap = false, gapFor(min(fillRate/4, plan.rateBelow))
 	if c.PerKey {
 		above.Key, below.Key = key+"-above", key+"-below"
-		if p.Patterns.Table().MatchWhole(above.Key) != nil || p.MaxKeys < 2 {
+		if p.Patterns.Table().MatchWhole(above.Key) != nil || p.KeyBound() < 2 {
 			plan.leaveWithoutTraffic(p, "a pattern or maxKeys leaves no two keys with the policy's own limit")
 			return
 		}

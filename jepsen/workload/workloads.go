@@ -106,7 +106,7 @@ func Find(name string) (Workload, error) {
 
 func window(name string, limit escrow.Credits, period escrow.Millis) policy.Policy {
 	return policy.Policy{
-		Name: name, Strategy: policy.FixedWindow, Limit: limit, MaxKeys: policy.DefaultMaxKeys,
+		Name: name, Strategy: policy.FixedWindow, Limit: limit,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period},
 	}
 }

@@ -15,8 +15,8 @@ const (
 	ReasonLimit
 	// ReasonTooLarge means that the cost exceeds the limit or the burst, so that waiting does not help.
 	ReasonTooLarge
-	// ReasonTooManyKeys means that the policy has reached maxKeys, and that its sketch or its setting
-	// onMaxKeys refused the key.
+	// ReasonTooManyKeys means that the policy has had no room to count the key exactly, and that the estimate of
+	// its sketch or its setting onMaxKeys refused the key.
 	ReasonTooManyKeys
 	// ReasonLeasedElsewhere means that the rest of the limit may be unspent, but is held by a holder
 	// that has not answered a recall, by an Envoy, or by a Fleet client.
@@ -107,7 +107,10 @@ var reasons = [NumReasons]ReasonProperties{
 		Name: "TOO_LARGE", Title: "Cost above the limit", Message: "the cost of the call exceeds the rate limit",
 		Ends: EndsByChange, ExceedsCapacity: true,
 	},
-	ReasonTooManyKeys:     {Name: "TOO_MANY_KEYS", Title: "Too many keys", Ends: EndsIfRetryTime},
+	ReasonTooManyKeys: {
+		Name: "TOO_MANY_KEYS", Title: "Too many keys", Ends: EndsIfRetryTime,
+		Message: "the rate limiter has too many keys, and needs more memory or a higher maxKeys",
+	},
 	ReasonLeasedElsewhere: {Name: "LEASED_ELSEWHERE", Title: "Leased elsewhere", HeldElsewhere: true},
 	ReasonFairShare:       {Name: "FAIR_SHARE", Title: "Fair share used"},
 	ReasonRecovering:      {Name: "RECOVERING", Title: "Recovery hold", Ends: EndsIfRetryTime},

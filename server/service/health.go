@@ -15,6 +15,7 @@ func (s *Services) Health() health.Report {
 	s.addFileFacts(&f)
 	s.addJournalFacts(&f)
 	f.ParentMismatch, f.MemoryBytes = s.node.ParentMismatch(), s.node.MemoryBytes()
+	f.Members, f.JoinRefusals = len(s.node.Members()), s.node.JoinRefusals()
 	holds, count := longestHolds(s.node)
 	f.Holds, f.UnlistedHolds = holds, count-int64(len(holds))
 	isAccepted, isRootOfRegions, now := false, false, s.node.ClusterTime()

@@ -113,7 +113,7 @@ func newMachine(policies []policy.Policy) *machine {
 		p := &policies[i]
 		m.policies[p.Name] = p
 		if p.Serves(policy.Charge) { // The sweep affects decisions only by making room below MaxKeys.
-			m.sweepEvery = min(m.sweepEvery, p.MaxKeys/8)
+			m.sweepEvery = min(m.sweepEvery, p.KeyBound()/8)
 		}
 	}
 	m.counters = descriptor.NewCounters(m.policies)

@@ -21,7 +21,7 @@ type shard[V any] struct {
 }
 
 // pageSlots is the number of slots in a page. It is a compromise: the first write to a page after a
-// freeze copies the page (1.2 KB for budgets), but smaller pages slow down the garbage collector
+// freeze copies the page (0.8 KB for budgets), but smaller pages slow down the garbage collector
 // and the sweep, which read all pages.
 const pageSlots = 8
 
@@ -33,7 +33,7 @@ type page[V any] struct {
 	edited editNumber
 }
 
-// A slot holds one key and its value. The slot of a budget spans three cache lines. key is in the
+// A slot holds one key and its value. The slot of a budget spans up to three cache lines. key is in the
 // first line and size in the last, so that Prefetch loads both ends by reading these two fields.
 type slot[V any] struct {
 	key    keySpan

@@ -55,7 +55,9 @@ func TestKeyRecordDropsNoField(t *testing.T) {
 
 func TestStatusDropsNoField(t *testing.T) {
 	ofLeader := func() *tkcoordv1.StatusResponse { return &tkcoordv1.StatusResponse{Leader: &tkcoordv1.Leader{}} }
-	fields.CheckConversion(t, ofLeader, StatusOf, map[string]string{"Standalone": "it only tells tkcoord doctor which advice fits"})
+	fields.CheckConversion(t, ofLeader, StatusOf, map[string]string{
+		"Standalone": "it only tells tkcoord doctor which advice fits", "State.CrowdedPolicies": "the conditions have the same texts",
+	})
 }
 
 func TestPolicyListDropsNoField(t *testing.T) {

@@ -58,10 +58,14 @@ type SiteSurvival struct {
 
 // StateUsage describes the size of the state.
 type StateUsage struct {
-	MaxBytes              int64       `json:"max_bytes" doc:"The most memory that the records of keys and callers may take."`
+	MaxBytes              int64       `json:"max_bytes" doc:"The most memory that the policies and all their records may take."`
 	UsedBytes             int64       `json:"used_bytes" doc:"The estimated memory that they take."`
 	PolicyGuaranteedBytes int64       `json:"policy_guaranteed_bytes" doc:"What each policy may take, whatever the other policies have."`
 	LargestUsers          []StateUser `json:"largest_users" doc:"The three largest policies and the three largest callers, largest first."`
+
+	PaidReserveBytes   int64 `json:"paid_reserve_bytes" doc:"The size of the reserve for plans and payments."`
+	PaidUsedBytes      int64 `json:"paid_used_bytes" doc:"How much of that reserve is used."`
+	ClusterMemoryBytes int64 `json:"cluster_memory_bytes" doc:"The memory that each of several nodes needs for the present state."`
 }
 
 // A StateUser is a policy or a caller that has records in the state.
@@ -79,6 +83,7 @@ func StateUsageOf(s *tkcoordv1.StateUsage) *StateUsage {
 	}
 	out := &StateUsage{
 		MaxBytes: s.MaxBytes, UsedBytes: s.UsedBytes, PolicyGuaranteedBytes: s.PolicyGuaranteedBytes, LargestUsers: []StateUser{},
+		PaidReserveBytes: s.PaidReserveBytes, PaidUsedBytes: s.PaidUsedBytes, ClusterMemoryBytes: s.ClusterMemoryBytes,
 	}
 	for _, u := range s.LargestUsers {
 		out.LargestUsers = append(out.LargestUsers, StateUser{u.Kind, u.Name, u.UsedBytes, u.RoomBytes})

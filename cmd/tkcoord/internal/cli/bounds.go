@@ -114,9 +114,11 @@ func (a *cli) showBounds(res *tkcoordv1.GetBoundsResponse) error {
 
 // showStateUsage prints the size of the state, followed by an empty line.
 func (a *cli) showStateUsage(s *jsonv1.StateUsage) error {
-	err := a.print("the state takes %s of its maximum size of %s (--%s)\neach policy can take at least %s\n\n",
+	err := a.print("the state takes %s of its maximum size of %s (--%s)\neach policy can take at least %s\n"+
+		"plans and payments have used %s of their reserve of %s\neach node of a cluster needs at least %s of memory for this state\n\n",
 		capacity.FormatBytes(s.UsedBytes), capacity.FormatBytes(s.MaxBytes), maxStateSizeFlag,
-		capacity.FormatBytes(s.PolicyGuaranteedBytes))
+		capacity.FormatBytes(s.PolicyGuaranteedBytes), capacity.FormatBytes(s.PaidUsedBytes), capacity.FormatBytes(s.PaidReserveBytes),
+		capacity.FormatBytes(s.ClusterMemoryBytes))
 	if err != nil || len(s.LargestUsers) == 0 {
 		return err
 	}

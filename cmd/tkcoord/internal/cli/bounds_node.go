@@ -4,10 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"slices"
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/server/guard"
 )
 
@@ -20,17 +20,19 @@ type nodeBound struct {
 	limit *int
 	// unitBytes is about the most memory that one unit takes, or 0 if the default limit is small on any node.
 	unitBytes int64
-	usage     string
+	// eighths is the bound's part of the memory for clients.
+	eighths int64
+	usage   string
 }
 
 func (o *nodeBoundOptions) list() []nodeBound {
 	return []nodeBound{
-		{"connections", &o.Connections, 48 << 10, "maximum number of connections of clients"},
-		{"streams", &o.Streams, 16 << 10, "maximum number of open streams of clients"},
-		{"monitor_streams", &o.MonitorStreams, 0, "maximum number of streams that watch denials"},
-		{"waiters", &o.Waiters, 16 << 10, "maximum number of calls that wait for a turn, a permit, a recall or an audit record"},
-		{"scans", &o.Scans, 0, "maximum number of previews, lists of keys and other scans that run or wait"},
-		{"request_bytes", &o.RequestBytes, 1, "maximum memory for the calls that are arriving, waiting or in progress"},
+		{"connections", &o.Connections, 48 << 10, 3, "maximum number of connections of clients"},
+		{"streams", &o.Streams, 16 << 10, 1, "maximum number of open streams of clients"},
+		{"monitor_streams", &o.MonitorStreams, 0, 0, "maximum number of streams that watch denials"},
+		{"waiters", &o.Waiters, 16 << 10, 2, "maximum number of calls that wait for a turn, a permit, a recall or an audit record"},
+		{"scans", &o.Scans, 0, 0, "maximum number of previews, lists of keys and other scans that run or wait"},
+		{"request_bytes", &o.RequestBytes, 1, 2, "maximum memory for the calls that are arriving, waiting or in progress"},
 	}
 }
 
@@ -53,20 +55,16 @@ func (o *nodeBoundOptions) registerForEdge(f *pflag.FlagSet) {
 	}
 }
 
-// boundMemoryDivisor says which part of a node's memory its bounds may take together by default. minBoundBytes is the least that each
-// may take. A smaller bound on the memory for requests could refuse a single request of the largest size.
-const (
-	boundMemoryDivisor = 3
-	minBoundBytes      = 32 << 20
-)
+// minBoundBytes is the least memory that each bound may take. A smaller bound on the memory for requests could refuse a single request
+// of the largest size.
+const minBoundBytes = 32 << 20
 
 // fitDefaults lowers the limits that flags has not set, for a node with the given bytes of memory, which are 0 if they are unknown.
 func (o *nodeBoundOptions) fitDefaults(flags *pflag.FlagSet, available int64) {
-	sharing := slices.DeleteFunc(o.list(), func(b nodeBound) bool { return b.unitBytes == 0 })
-	bytesOfEach := max(minBoundBytes, available/boundMemoryDivisor/int64(len(sharing)))
-	for _, b := range sharing {
-		if available > 0 && !flags.Changed(flagName(b.name)) {
-			*b.limit = int(min(int64(*b.limit), bytesOfEach/b.unitBytes))
+	for _, b := range o.list() {
+		if available > 0 && b.unitBytes > 0 && !flags.Changed(flagName(b.name)) {
+			bytes := max(minBoundBytes, capacity.MemoryForClients(available)*b.eighths/8)
+			*b.limit = int(min(int64(*b.limit), bytes/b.unitBytes))
 		}
 	}
 }

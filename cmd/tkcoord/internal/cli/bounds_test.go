@@ -1,9 +1,10 @@
 package cli
 
 import (
+	"fmt"
 	"log/slog"
 	"regexp"
-	"strconv"
+	"slices"
 	"strings"
 	"testing"
 
@@ -30,23 +31,23 @@ func TestBounds(t *testing.T) {
 	tkcoord(t, "init", at, "--max-state-bytes", "2KiB").wants(t, exitUsage, `(?s).*--max-state-bytes: got 2KiB, want 1 MiB to .*`)
 	policies := fileOf(t, "policies.yaml", "version: 2\npolicies:\n  api: {limit: 10, period: 100d}\n")
 	tkcoord(t, "init", at, "--policies", policies).wants(t, exitDone, "")
-	expect("the state takes 0 B of its maximum size of 384 MiB", "operator", "bounds")
+	expect(`the state takes [\d.]+ KiB of its maximum size of 469 MiB`, "operator", "bounds")
 	expect(`connections \d+ 50000 --max-connections address 127.0.0.1 \(\d+\)`, "operator", "bounds")
 	tkcoord(t, "operator", "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no size is given.*`)
 
 	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--addr", at).wants(t, exitFailed,
-		`(?s).*but a has 2 GiB.*can be killed.*from 384 MiB to 1 GiB.*--yes.*`)
-	expect("the state takes 0 B of its maximum size of 384 MiB", "operator", "bounds")
+		`(?s).*but a has 2 GiB.*can be killed.*from 469 MiB to 1 GiB.*--yes.*`)
+	expect(`the state takes [\d.]+ KiB of its maximum size of 469 MiB`, "operator", "bounds")
 	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--yes", "--addr", at).wants(t, exitDone,
-		"warning: a node needs 5.12 GiB of memory for this maximum state size, but a has 2 GiB\n")
-	expect("! node a: it has 2 GiB of memory, and needs 5.12 GiB .* --max-state-bytes 384MiB", "status")
+		"warning: a node needs 2.83 GiB of memory for this maximum state size, but a has 2 GiB\n")
+	expect("! node a: it has 2 GiB of memory, and needs 2.83 GiB .* --max-state-bytes 704MiB", "status")
 	expect("(?i:fail) memory a: it has 2 GiB", "doctor")
 
 	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1MiB", "--addr", at).wants(t, exitDone, "")
-	expect("ok memory the state takes 0 B of 1 MiB", "doctor")
-	keys := make([]string, 3000)
+	expect(`ok memory the state takes [\d.]+ KiB of 1 MiB`, "doctor")
+	keys := make([]string, 4096)
 	for i := range keys {
-		keys[i] = strconv.Itoa(i)
+		keys[i] = fmt.Sprintf("%030d", i)
 	}
 	if _, err := n.Server.Node().Propose(t.Context(), fsm.NewCheck("api", 1, keys...)); err != nil {
 		t.Fatal(err)
@@ -54,6 +55,11 @@ func TestBounds(t *testing.T) {
 	expect(`state \d+ KiB of 1 MiB; most by policy api \(\d+ KiB\)`, "status")
 	expect(`! the state, of at most 1 MiB, has no room for new records of policy api`, "status")
 	expect(`(?i:fail) memory the state, of at most 1 MiB, has no room`, "doctor")
+	expect(`(?i:fail) memory policy api has no more room in the maximum state size, so it may deny a key because of other keys`, "doctor")
+	if _, err := n.Server.Node().Propose(t.Context(), fsm.NewCheck("api", 1, slices.Repeat([]string{"new"}, 10)...)); err != nil {
+		t.Fatal(err)
+	}
+	expect(`(?s:.*)To change that, give the nodes more memory`, "key", "get", "api", "new")
 	expect(`policy api \d+ KiB \d+ B`, "operator", "bounds")
 	expect(".*state_bytes=1048576", "audit")
 	_, metrics := httpGet(t, n.cfg.HTTPAddress, "/metrics")

@@ -116,7 +116,7 @@ func (c *devCluster) bootstrap(ctx context.Context, policies []policy.Policy) er
 	f := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: policies, Nodes: c.addresses()}
 	if available, _ := systemMemorySources().available(); available > 0 { // All nodes share the memory of this process.
 		limitRuntime(available)
-		f.Settings.MaxStateBytes = int(capacity.MaxStateSizeFor(available) / int64(len(c.members)))
+		f.Settings.MaxStateBytes = int(capacity.Replicated.MaxStateSizeFor(available) / int64(len(c.members)))
 	}
 	_, err := c.members[0].server.Node().Bootstrap(ctx, f)
 	return err

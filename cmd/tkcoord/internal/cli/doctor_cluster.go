@@ -144,6 +144,7 @@ var checksByCause = map[health.Cause]string{
 	health.ParentUnreachable: checkParents, health.ParentNotJoined: checkParents, health.RegionApplicant: checkParents,
 	health.RegionCopy: checkParents, health.RegionAwaited: checkHolds, health.DiskSlow: checkDisk,
 	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
+	health.PaidReserveLow: checkMemory, health.TooManyKeys: checkMemory, health.JoinRefused: checkMemory,
 	health.CertificateMismatch: checkCertificates, health.FileInvalid: checkFiles, health.FileDiffers: checkFiles,
 	health.PolicyFileRefused: checkFiles, health.BackupFailed: checkBackups,
 	health.JournalMissing: checkJournal, health.JournalFailed: checkJournal, health.SiteCritical: checkSites,

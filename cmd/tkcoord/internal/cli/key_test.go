@@ -106,7 +106,7 @@ func TestKeyImportAndExport(t *testing.T) {
 	wantOutput(on(lines, "key", "import", "reports", "--dry-run"), "checked 1500 records, and imported none\n")
 	wantOutput(on("", "key", "export", "reports"), "")
 
-	on("", "operator", "bounds", "set", "--max-state-bytes", "2900KiB").wants(t, exitDone, "")
+	on("", "operator", "bounds", "set", "--max-state-bytes", "1100KiB").wants(t, exitDone, "")
 	on(lines, "key", "import", "reports").wants(t, exitFailed,
 		`.*--max-state-bytes.*; lines 1 to 1000 were imported, and no later line was.*\n`)
 	on("", "operator", "bounds", "set", "--max-state-bytes", "16MiB").wants(t, exitDone, "")

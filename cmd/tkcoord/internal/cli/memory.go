@@ -67,7 +67,11 @@ func limitRuntime(available int64) {
 // whether there are any.
 func (a *cli) warnOfSmallNodes(ctx context.Context, c *client, maxStateSize int64) bool {
 	results, _ := statusOfAll(ctx, c) // tkcoord status reports the nodes that do not respond.
-	needed, seen := capacity.MemoryNeededFor(maxStateSize), make(map[string]bool)
+	members := 0
+	for _, s := range results {
+		members = max(members, len(s.res.GetMembers()))
+	}
+	needed, seen := capacity.LayoutOf(members).MemoryNeededFor(maxStateSize), make(map[string]bool)
 	var small []string
 	for _, s := range results {
 		id, available := s.res.GetNodeId(), s.res.GetMemoryBytes()

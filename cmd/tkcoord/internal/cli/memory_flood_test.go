@@ -31,6 +31,7 @@ import (
 
 var (
 	nodeMemory  = flag.Int64("node-memory", 0, "flood nodes that the kernel limits to this many MiB; needs writable control groups")
+	floodNodes  = flag.Int("flood-nodes", 3, "the number of those nodes, 1 or 3")
 	floodKeyLen = flag.Int("flood-key-length", 200, "the length of the keys of those floods, at most 255")
 )
 
@@ -178,7 +179,7 @@ func floodWithRecordsOfCaller(ctx context.Context, conn floodConn, _ string, i i
 		&tkcoordv1.ChargeRequest{Parts: parts, Reservation: &tkcoordv1.ReservationTerms{}, IdempotencyKey: strconv.Itoa(i)})
 }
 
-// TestFloodsStayWithinTheMemory fills the default maximum state size of three nodes with each kind of record, under a limit that the kernel
+// TestFloodsStayWithinTheMemory fills the default maximum state size of a cluster with each kind of record, under a limit that the kernel
 // enforces. While the flood goes on changing all records, the nodes must survive everything else that takes memory.
 func TestFloodsStayWithinTheMemory(t *testing.T) {
 	if *nodeMemory == 0 {
@@ -213,7 +214,9 @@ func TestFloodsStayWithinTheMemory(t *testing.T) {
 			}
 			f.rewrite()
 			f.readWholeState()
-			f.catchUpFromSnapshot()
+			if len(f.nodes) > 1 {
+				f.catchUpFromSnapshot()
+			}
 			f.restartAll()
 		})
 	}
@@ -243,14 +246,19 @@ func newMemoryFlood(t *testing.T, definition string) *memoryFlood {
 	policies := "version: 2\npolicies:\n  calm: {limit: 1000000000, period: 100d}\n  locks: {concurrency: {limit: 10, perKey: true}}\n" +
 		"  sketched: {limit: 1000000000, period: 100d, maxKeys: 20000}\n"
 	for _, name := range floodedPolicies {
-		policies += fmt.Sprintf("  %s: {%s, maxKeys: 50000000}\n", name, definition)
+		policies += fmt.Sprintf("  %s: {%s}\n", name, definition)
 	}
-	f := &memoryFlood{t: t, children: startChildren(t, []string{"a", "b", "c"}, policies)}
+	maxSize := capacity.LayoutOf(*floodNodes).MaxStateSizeFor(*nodeMemory << 20)
+	var initArgs []string
+	if *floodNodes == 1 { // Only a standalone node chooses this size by itself.
+		initArgs = []string{"--max-state-bytes", strconv.FormatInt(maxSize, 10)}
+	}
+	f := &memoryFlood{t: t, children: startChildren(t, []string{"a", "b", "c"}[:*floodNodes], policies, initArgs...)}
 	f.admins, f.conn = newAdmins(t, f.children), floodConn{f.dial(t)[0], t}
 	f.ctx, f.stop = context.WithCancel(t.Context())
 	t.Cleanup(f.running.Wait) // The test's context has ended by then.
-	if got, want := f.state().GetMaxBytes(), capacity.MaxStateSizeFor(*nodeMemory<<20); got != want {
-		t.Fatalf("tkcoord init has chosen a maximum state size of %d bytes, want %d", got, want)
+	if got := f.state().GetMaxBytes(); got != maxSize {
+		t.Fatalf("tkcoord init has chosen a maximum state size of %d bytes, want %d", got, maxSize)
 	}
 	return f
 }
@@ -358,7 +366,10 @@ func (f *memoryFlood) readWholeState() {
 		{"policy", "preview", "-f", fileOf(f.t, "changed.yaml", "version: 2\npolicies:\n  p2: {limit: 1, period: 1m}\n")},
 		{"snapshot", "save", filepath.Join(f.t.TempDir(), "backup")},
 	}
-	before := []int{snapshotsOf(f.nodes[0]), snapshotsOf(f.nodes[1]), snapshotsOf(f.nodes[2])}
+	var before []int
+	for _, n := range f.nodes {
+		before = append(before, snapshotsOf(n))
+	}
 	for _, read := range reads {
 		readers.Go(func() {
 			defer finished.Add(1)
@@ -395,12 +406,13 @@ func (f *memoryFlood) catchUpFromSnapshot() {
 		return strings.Count(follower.out.String(), "restored from snapshot") > 1
 	})
 	f.stop()
-	f.running.Wait()
 	f.await("the follower is ready", follower.ready)
 }
 
 // restartAll kills and starts all nodes, which must then decide the requests of another policy exactly.
 func (f *memoryFlood) restartAll() {
+	f.stop()
+	f.running.Wait()
 	state := f.state()
 	for _, n := range f.nodes {
 		f.stopNode(n)

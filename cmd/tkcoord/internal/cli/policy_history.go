@@ -24,8 +24,9 @@ func newPolicyHistoryCommand(a *cli) *cobra.Command {
 why, and what it changed. With NAME, list only the changes of that policy.
 
 All policies of a cluster share one version number, which each change raises.
-The cluster keeps the last 1,000 versions, or fewer if they exceed 64 MiB. A
-region has version numbers of its own, and marks the changes of the root.`,
+The cluster keeps the last 1,000 versions, or fewer if they exceed 64 MiB or
+1 % of the maximum state size. A region has version numbers of its own, and
+marks the changes of the root.`,
 		Example: `  tkcoord policy history
   tkcoord policy history api
   tkcoord policy history --max-results 1000 -o json`,

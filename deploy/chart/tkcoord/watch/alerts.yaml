@@ -249,7 +249,7 @@ groups:
           summary: "{{ $labels.policy }} is close to maxKeys, beyond which new keys are not counted exactly"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordkeysnearlyfull
       - alert: TkcoordStateFull
-        expr: max by (job) (tkcoord_health_condition{cause=~"state-full|state-nearly-full"}) > 0
+        expr: max by (job) (tkcoord_health_condition{cause=~"state-full|state-nearly-full|paid-reserve-low|too-many-keys"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
