@@ -59,13 +59,14 @@ var countingReasons = []string{"ReasonLimit", "ReasonTooLarge", "ReasonLeasedEls
 
 // aboutOneReason maps the other functions that may compare with single reasons to why they do.
 var aboutOneReason = map[string]string{
-	"commandsText":     "It names other commands for each reason.",
-	"explainDecision":  "It has another text for each reason.",
-	"decideCheck":      "Only TOO_LARGE depends on the cost of a meter's check.",
-	"testForDenial":    "It lists the two denials that a leader gives without the log. The log decides all others.",
-	"statusUnderLimit": "Only TOO_MANY_KEYS depends on the other keys of a policy.",
-	"recordCall":       "The result \"unavailable\" of the metric is named after its reason.",
-	"watchHub":         "The series of LIMIT exists before the first denial, so that a query finds it.",
+	"commandsText":       "It names other commands for each reason.",
+	"explainDecision":    "It has another text for each reason.",
+	"decideCheck":        "Only TOO_LARGE depends on the cost of a meter's check.",
+	"testForDenial":      "It lists the two denials that a leader gives without the log. The log decides all others.",
+	"statusUnderLimit":   "Only TOO_MANY_KEYS depends on the other keys of a policy.",
+	"isOverCountedLimit": "Only TOO_MANY_KEYS takes the place of LIMIT for a count that has started from an estimate.",
+	"recordCall":         "The result \"unavailable\" of the metric is named after its reason.",
+	"watchHub":           "The series of LIMIT exists before the first denial, so that a query finds it.",
 }
 
 // TestReasonsAreNotCompared keeps comparisons with single reasons out of the product. Such a comparison silently treats a new

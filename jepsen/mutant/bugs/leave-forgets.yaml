@@ -3,7 +3,7 @@ models: [jepsen/model/real]
 edits:
   - package: escrow
     declaration: Ledger.Remove
-    after: l.outlook.expected -= a.expected
+    after: s.outlook.expected -= a.expected
     code: |
       if BUG {
           l.outstanding, l.used = l.outstanding-a.Used, l.used-a.Used
