@@ -65,6 +65,10 @@ class Attempt:
                 return False
             if "HTTPStatusError" in classes:
                 return _get(_get(cause, "response"), "status_code") in _TIMEOUT_STATUSES
+            # LiteLLM's Rust client gives the status and the body, or 0 if it has no response.
+            match cause.args:
+                case (int(status), _) if "RustUpstreamError" in classes and status >= 400:
+                    return status in _TIMEOUT_STATUSES
         return True
 
     def _list_causes(self, error: BaseException | None) -> list[BaseException]:
