@@ -1,6 +1,7 @@
 """What a provider has billed for one attempt, as far as LiteLLM reveals it."""
 
 import asyncio
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from fractions import Fraction
@@ -53,11 +54,7 @@ class Attempt:
         # Groq refuses an answer that does not match its schema, and puts it into the error.
         if any("failed_generation" in f"{cause} {_get(cause, 'body')}" for cause in causes):
             return True
-        # No callback gets the error of a stream that the router retries.
-        failure = last_failure(request)
-        is_recorded = failure is not None and failure != self.earlier_failure
-        kind = failure["exception_type"] if is_recorded else type(error).__name__
-        if request.get("stream") and kind in _STREAM_REFUSALS:
+        if request.get("stream") and self._name_error(request, error) in _STREAM_REFUSALS:
             return False
         for cause in causes:
             classes = {cls.__name__ for cls in type(cause).__mro__}
@@ -70,6 +67,20 @@ class Attempt:
                 case (int(status), _) if "RustUpstreamError" in classes and status >= 400:
                     return status in _TIMEOUT_STATUSES
         return True
+
+    def _name_error(self, request: Mapping[str, Any], error: BaseException | None) -> str:
+        """Returns the name of the class of the attempt's error.
+
+        No callback gets the error of a stream that the router retries. The router has either
+        recorded that error, or is still handling it.
+        """
+        failure = last_failure(request)
+        if failure is not None and failure != self.earlier_failure:
+            return str(failure["exception_type"])
+        handled = sys.exception()
+        if error is None and handled is not self.earlier_error:
+            error = _get(handled, "original_exception") or handled
+        return type(error).__name__
 
     def _list_causes(self, error: BaseException | None) -> list[BaseException]:
         """Returns an error and its causes, without those of earlier attempts."""
