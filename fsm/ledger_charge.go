@@ -108,9 +108,12 @@ func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	b := e.budgetOf(x.policy, x.key)
 	from := e.supplyOf(x.policy, &x.resolvedKey, b, now)
 	e.testSupply(x, b, from, now)
-	// A budget that has started from the sketch's estimate has it among its assumed units.
-	if x.Reason == strategy.ReasonLimit && int64(now) < x.sketched.Expires() && (!from.live || b.assumedUnits() > 0) {
-		x.Reason = strategy.ReasonTooManyKeys
+	hasEstimate := int64(now) < x.sketched.Expires()
+	if x.Reason == strategy.ReasonLimit && hasEstimate {
+		// A budget that has started from the sketch's estimate has it among its assumed units.
+		if countsEstimate := !from.live || b.assumedUnits() > 0; countsEstimate {
+			x.Reason = strategy.ReasonTooManyKeys
+		}
 	}
 	if b == nil {
 		x.record = needsRecord
