@@ -57,7 +57,8 @@ type AuditRecord struct {
 	// batch has the changes that Batch returns. They stay encoded, so that the record takes no more memory than its size.
 	batch string
 	// caller is the owner on whose behalf the command ran, or the region that forwarded it. It is set only for
-	// changes to keys. In each other class all records therefore share one queue, and the oldest is dropped first.
+	// changes to keys and for denied requests. In each other class all records therefore share one queue, and the
+	// oldest is dropped first.
 	caller bound.Owner
 	// classSeq is the record's sequence number within its class, starting at 1.
 	classSeq uint64
@@ -200,6 +201,9 @@ func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 	e.last++
 	a.Number, a.Index, a.At, a.classSeq = e.last, e.m.index, e.m.now, class.total+1
 	a.caller = e.m.bounds.currentCaller().Root() // A region counts as one caller, because it could invent names to displace records.
+	if a.Denied {                                // A node proposes such a record on its own behalf.
+		a.caller = bound.Named(a.Who)
+	}
 	a.size = len(appendRecord(nil, a))
 	cow.Put(e.records, numberKey(a.Number), a)
 	class.push(a)

@@ -214,3 +214,16 @@ func TestBatchesHaveTheirOwnRetention(t *testing.T) {
 		t.Errorf("the audit log has %q, want the single change and only the newest batches", kept)
 	}
 }
+
+func TestStrangersDoNotDisplaceTheDeniedRequestsOfCallers(t *testing.T) {
+	s := DefaultSettings()
+	s.MaxAudits = 5 * deniedAuditDivisor
+	j := newJournal(t, s)
+	j.apply(&Audited{Note: AuditNote{What: "test", Who: "shop", Denied: true}})
+	for range s.MaxAudits {
+		j.apply(&Audited{Note: AuditNote{What: "test", Denied: true}})
+	}
+	if all, _ := j.audits(0); !slices.ContainsFunc(all, func(a AuditRecord) bool { return a.Who == "shop" }) {
+		t.Errorf("the log has only %+v", all)
+	}
+}

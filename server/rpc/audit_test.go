@@ -116,6 +116,13 @@ func TestAuditSurvivesALeader(t *testing.T) {
 	if got := countDenied(); got > maxDenied {
 		t.Errorf("%d denied requests are in the log, want at most %d", got, maxDenied)
 	}
+	// The anonymous requests have not used up the records of known callers.
+	before := countDenied()
+	known := incoming.WithCaller(ctx, &incoming.Caller{Via: incoming.ByToken})
+	for range deniedBurst {
+		asked.Services().Auditor().RecordDenied(known, tkcoordv1.Admin_RemoveMember_FullMethodName, "no")
+	}
+	within(t, "the denied requests of a known caller are in the log", func() bool { return countDenied() >= before+deniedBurst })
 	countLines := func() int { return strings.Count(c.said.String(), "the disk is full\" denied=false") }
 	within(t, "each node logs the record", func() bool { return countLines() >= len(c.nodes) })
 	if got := countLines(); got != len(c.nodes) {

@@ -26,9 +26,9 @@ type Auditor struct {
 	forwarder *route.Forwarder
 	logger    *slog.Logger
 
-	// deniedLimiter limits the rate of records for denied requests, so that unauthorized callers
-	// cannot fill the Raft log.
-	deniedLimiter *rate.Limiter
+	// deniedLimiter and anonymousLimiter limit the rate of records for the denied requests of known and of anonymous callers, so that
+	// unauthorized callers cannot fill the Raft log, and anonymous ones cannot hide the attempts of the others.
+	deniedLimiter, anonymousLimiter *rate.Limiter
 	// skipped counts the denied requests that were not recorded since the last one that was.
 	skipped atomic.Uint64
 }
@@ -71,7 +71,11 @@ const (
 )
 
 func newAuditor(node *transport.Node, forward *route.Forwarder, log *slog.Logger) *Auditor {
-	return &Auditor{node: node, forwarder: forward, logger: log, deniedLimiter: rate.NewLimiter(rate.Every(deniedInterval), deniedBurst)}
+	return &Auditor{
+		node: node, forwarder: forward, logger: log,
+		deniedLimiter:    rate.NewLimiter(rate.Every(deniedInterval), deniedBurst),
+		anonymousLimiter: rate.NewLimiter(rate.Every(deniedInterval), deniedBurst),
+	}
 }
 
 // newNote returns the audit note for a change that the caller in ctx requested.
@@ -169,7 +173,7 @@ var auditedMethods = map[string]string{
 
 // RecordDenied writes an audit record, in the background, for a request that the caller was not
 // authorized to make. It ignores methods that are not in auditedMethods, and only counts the
-// request if deniedLimiter allows no record.
+// request if its limiter allows no record.
 func (a *Auditor) RecordDenied(ctx context.Context, method, why string) {
 	what, changes := auditedMethods[method]
 	if !changes {
@@ -177,13 +181,17 @@ func (a *Auditor) RecordDenied(ctx context.Context, method, why string) {
 	}
 	note := a.newNote(ctx, Change{Action: what})
 	note.Outcome, note.Reason, note.Denied = fsm.AuditRefused, wire.SanitizeNoteText(why), true
-	if !a.deniedLimiter.Allow() {
+	limiter := a.deniedLimiter
+	if note.Auth == "" {
+		limiter = a.anonymousLimiter
+	}
+	if !limiter.Allow() {
 		a.skipped.Add(1)
 		return
 	}
 	note.Skipped = a.skipped.Swap(0)
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
-	go func() { // deniedLimiter and auditCommitTimeout bound the number of these goroutines.
+	go func() { // The limiters and auditCommitTimeout bound the number of these goroutines.
 		defer cancel()
 		if _, err := a.commit(ctx, note); err != nil {
 			a.skipped.Add(1 + note.Skipped)
