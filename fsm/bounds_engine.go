@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -96,7 +97,7 @@ type recordGroup struct {
 	// delegations is the number of delegations at a root, or of held keys at a home.
 	delegations int
 
-	// policy is the name of the policy to which the records belong, or "" if the records are orphans. keepsPeriods is
+	// policy is the name of the policy whose room the records take, or "" if the records are orphans. keepsPeriods is
 	// policyState.keepsPeriods. Both are set by boundEngine.findPolicy.
 	policy       string
 	keepsPeriods bool
@@ -261,10 +262,13 @@ func (e *boundEngine) countForPolicy(kind byte, c attribution, keyLen, bytes, re
 func (e *boundEngine) findPolicy(id groupID, g *recordGroup) {
 	g.policy, g.keepsPeriods, g.setAside, g.footprint = id.name, false, keyTally{}, bytesByPurpose{}
 	p := e.m.owner(id.id)
+	if id.name != "" {
+		p = e.m.lookUpPolicy([]byte(id.name))
+	}
 	if p == nil {
 		return
 	}
-	g.policy = p.Name
+	g.policy = cmp.Or(p.WindowOf, p.Name)
 	if id.id == p.id {
 		g.keepsPeriods, g.setAside = p.keepsPeriods(), e.keyRecordsFor(p)
 	}
@@ -277,7 +281,8 @@ func (e *boundEngine) keyRecordsFor(p *policyState) keyTally {
 		owner = e.m.lookUpPolicy([]byte(p.WindowOf))
 	}
 	isRemovedWindow := p.WindowOf != "" && !p.isLive()
-	if !p.hasLedgers || p.inherited || isRemovedWindow || owner == nil {
+	opensBudgets := p.hasLedgers && !p.inherited && !isRemovedWindow
+	if !opensBudgets || owner == nil {
 		return keyTally{}
 	}
 	if g := e.groups[groupID{id: owner.recordsID}]; g != nil {
@@ -293,7 +298,7 @@ func (e *boundEngine) updateSetAside(policy string) {
 		return
 	}
 	for _, p := range append(owner.windowsOf(e.m.lookUpPolicy), owner) {
-		if g := e.groups[groupID{id: p.id}]; g != nil && g.policy == p.Name {
+		if g := e.groups[groupID{id: p.id}]; g != nil && g.policy == owner.Name {
 			g.setAside = e.keyRecordsFor(p)
 			e.updateFootprint(g)
 		}

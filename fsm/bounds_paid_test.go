@@ -95,6 +95,21 @@ func TestNoMixtureTakesTheRoomOfAnotherPolicy(t *testing.T) {
 	}
 }
 
+// A policy gets one share of the common part, however many windows it has.
+func TestWindowsTakeTheRoomOfTheirPolicy(t *testing.T) {
+	roomBeside := func(windows string) int {
+		j := (&flood{policy: monthlyPlans}).start(t, 4<<20, "shop")
+		j.must(Policies{Put: policiesOfFile(t, "  attacker: {limit: 3, period: 100d, onMaxKeys: deny, windows: {"+windows+"}}")})
+		fillPolicy(j, "attacker")
+		return j.m.bounds.roomInCommonPart(0, forNewKey)
+	}
+	alone := roomBeside("")
+	got := roomBeside("a: {limit: 3, period: 101d}, b: {limit: 3, period: 102d}, c: {strategy: gcra, limit: 3, period: 103d}")
+	if got < alone*9/10 {
+		t.Errorf("a policy with windows leaves %d bytes of the common part, and one without them %d", got, alone)
+	}
+}
+
 // A customer takes the same room whether the plan or the first request comes first, and in every later period.
 func TestCountsOfKeysWithARecordAreCountedOnce(t *testing.T) {
 	const customers = 200

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/internal/bound"
@@ -161,12 +162,13 @@ func (e *boundEngine) limitHistory(policy string, s *strategy.State) {
 	}
 }
 
-// nameForRoom returns the name of the policy whose room the counts of p take.
+// nameForRoom returns the name of the policy whose room the counts of p take. Further windows take the room of their policy, which
+// would otherwise get one share of the common part for each of them.
 func (p *policyState) nameForRoom() string {
 	if p.inherited { // A region stores escrows under the name of their own policy, even if that shares its count.
-		return p.Name
+		return cmp.Or(p.WindowOf, p.Name)
 	}
-	return p.countOwnerName()
+	return cmp.Or(p.WindowOf, p.countOwnerName())
 }
 
 // room returns how many more bytes a caller may take for one kind of record, if the part has limit bytes. The kinds divide the

@@ -41,6 +41,7 @@ const (
 	awaitedHolderBytes     = 48
 	correctionsBytes       = 48
 	assumptionBytes        = 96
+	withheldBytes          = 16
 	// periodEndsBytes and endedPeriodBytes are for the usual encodings of a keyPeriods without periods, and of each period.
 	periodEndsBytes, endedPeriodBytes = 16, 40
 	// historyBytes and historyEntryBytes are for a sliding window, which always counts as having minHistory entries.
@@ -211,6 +212,8 @@ func (b *budget) size(string) int {
 }
 
 func (c *rateState) size(string) int { return rateStateBytes + sizeOfHistory(&c.State) }
+
+func (c *assumedRate) size(key string) int { return c.rateState.size(key) + withheldBytes }
 
 func (*account) size(string) int { return accountBytes }
 

@@ -58,6 +58,51 @@ func TestDenialsBecauseOfOtherKeysAreReported(t *testing.T) {
 	}
 }
 
+// A key that never lets its state drain lacks the units of the estimate for good. It is blocked only once it has asked for them too.
+func TestBusyKeyIsNotBlockedForAnExpiredEstimate(t *testing.T) {
+	const limit, estimate, interval = 10, 6, oneHour / 10
+	for _, name := range []string{"gcra", "tokenBucket"} {
+		t.Run(name, func(t *testing.T) {
+			j := newJournal(t, DefaultSettings())
+			put := func(maxKeys string) {
+				j.must(Policies{Put: policiesOfFile(t, "  login: {strategy: "+name+", limit: 10, period: 1h, blockFor: 2h"+maxKeys+"}")})
+			}
+			check := func(key string, cost int64) strategy.Reason {
+				return j.must(NewCheck("login", cost, key)).Decisions[0].Reason
+			}
+			put(", maxKeys: 1")
+			check("known", 1)
+			check("busy", estimate)
+			check("paused", estimate)
+			put("")
+			for i := range 3 * limit {
+				if got := check("busy", 1); got != strategy.ReasonNone {
+					t.Fatalf("request %d at the policy's rate is denied with %v", i, got)
+				}
+				if i < limit {
+					check("paused", 1)
+				}
+				j.now += interval
+				j.sweepAll()
+				j.restart()
+			}
+			for key, want := range map[string]int{"busy": estimate, "paused": 0} {
+				allowed, denied := 0, 0
+				for got := check(key, 1); got != strategy.ReasonBlocked && denied <= limit; got = check(key, 1) {
+					if got == strategy.ReasonNone {
+						allowed++
+					} else {
+						denied++
+					}
+				}
+				if allowed != limit-want || denied != want {
+					t.Errorf("%s is blocked after %d admissions and %d denials, want %d and %d", key, allowed, denied, limit-want, want)
+				}
+			}
+		})
+	}
+}
+
 func TestPolicyWithoutRoomIsCrowded(t *testing.T) {
 	for _, onMaxKeys := range []string{"sketch", "deny"} {
 		j := (&flood{policy: "limit: 3, period: month, onMaxKeys: " + onMaxKeys}).start(t, 1<<20, "p")

@@ -81,6 +81,8 @@ type partTest struct {
 	isOnHold bool
 	// hasLeases is true if holders or regions may have spent credits that the part's Remaining does not reflect.
 	hasLeases bool
+	// withheld is assumedRate.withheld for a part that is denied.
+	withheld escrow.Credits
 }
 
 // A partFit says whether a part can be admitted. The values are ordered, so the fit of several limits is the lowest of theirs.

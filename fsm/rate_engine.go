@@ -21,8 +21,8 @@ type rateEngine struct {
 	pending *cow.Table[pendingKey] // likewise
 	// recovered holds the states from before a recovery, with the same keys; see rate_recovery.go.
 	recovered *cow.Table[rateState]
-	// assumed has the assumed part of some states; see rate_keys.go.
-	assumed *cow.Table[rateState]
+	// assumed has the assumed part of some states; see rate_assumed.go.
+	assumed *cow.Table[assumedRate]
 
 	// expiries orders the table keys of the keys that have terms by pendingKey.expiryCheckAt.
 	expiries expiryQueue[string]
@@ -161,16 +161,10 @@ func (e *rateEngine) test(x *part, now clock.Millis) {
 	if c != nil {
 		isEstimated = e.hasStartedFromEstimate(x, now)
 	}
-	p.explainDenial(&x.Decision, c, isEstimated, now)
-}
-
-// hasStartedFromEstimate reports whether the state of a part's key still has usage that the sketch has estimated.
-func (e *rateEngine) hasStartedFromEstimate(x *part, now clock.Millis) bool {
-	if int64(now) >= x.sketched.Expires() {
-		return false
+	if !x.Allowed {
+		x.withheld = e.withheldFrom(p, x.key, r, s, now)
 	}
-	assumed := cow.Get(e.assumed, newTableKey(x.policy.statesID, x.key))
-	return assumed != nil && int64(now) < assumed.Expires()
+	p.explainDenial(&x.Decision, c, isEstimated, now)
 }
 
 // testPart sets the decision of a part whose key has the state s.
@@ -213,7 +207,8 @@ func (e *rateEngine) count(x *part) {
 	r := e.rateFor(p, &x.resolvedKey)
 	if c := cow.EditAt(e.states, x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
 		r.addCost(x, &c.State, e.m.now)
-		e.m.bounds.limitHistory(p.Name, &c.State)
+		e.updateWithheld(p, x.key, r, &c.State, x.cost, e.m.now)
+		e.m.bounds.limitHistory(p.nameForRoom(), &c.State)
 		p.explainDenial(&x.Decision, c, e.hasStartedFromEstimate(x, e.m.now), e.m.now)
 		cow.NoteExpiry(e.states, x.at, c.removableAt())
 	} else {
@@ -229,7 +224,10 @@ func (e *rateEngine) count(x *part) {
 }
 
 // noteDenial implements counter.
-func (e *rateEngine) noteDenial(x *part) { e.recallEarly(x.policy, x.key, &x.Decision) }
+func (e *rateEngine) noteDenial(x *part) {
+	e.spendWithheld(x)
+	e.recallEarly(x.policy, x.key, &x.Decision)
+}
 
 // countNewKey counts a part whose key has no record. It stores the key's state in a new record or, if the key overflows, in
 // the sketch. An unlimited key for which there is no room is not counted.
@@ -242,6 +240,7 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 		e.assumeEstimate(p, &x.resolvedKey, r, &e.initial, e.m.now)
 	}
 	r.addCost(x, &e.initial, e.m.now)
+	e.updateWithheld(p, x.key, r, &e.initial, x.cost, e.m.now)
 	p.explainDenial(&x.Decision, nil, isEstimated, e.m.now)
 	switch {
 	case e.pendingOf(p, x.key) != nil: // The key already has its place, so applyMaxKeys has not counted it for the sweep.
@@ -253,13 +252,6 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	case x.room == overflows && p.sketchesOverflow():
 		usage = p.sketchScale(x.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(x.cost))
 		e.m.sketches.record(p, p.sketchID(), x.key, usage)
-	}
-}
-
-// assumeEstimate notes that the usage in s, the first state of a key at the instant at, is only the sketch's estimate.
-func (e *rateEngine) assumeEstimate(p *policyState, k *resolvedKey, r keyRate, s *strategy.State, at clock.Millis) {
-	if int64(at) < s.Expires() && p.exhaustedAtFor(k.key) == 0 {
-		e.assume(p, k, escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, s, int64(at)))), at)
 	}
 }
 

@@ -110,7 +110,7 @@ func (e *rateEngine) checkRoomForHolder(p *policyState, k *resolvedKey) error {
 			return err
 		}
 	}
-	return e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, pendingKeyBytes)
+	return e.m.bounds.checkRoomOfPolicy(p.nameForRoom(), forKnownKey, pendingKeyBytes)
 }
 
 // recordReport records the totals of a request that has passed checkTotals in x, the record of its key, and

@@ -339,7 +339,8 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 	} else {
 		units = escrow.Credits(strategy.ConsumeUnits(r.counter, &c.State, int64(at), int64(units)))
 	}
-	e.m.bounds.limitHistory(p.Name, &c.State)
+	e.updateWithheld(p, k.key, r, &c.State, int64(units), at)
+	e.m.bounds.limitHistory(p.nameForRoom(), &c.State)
 	cow.NoteExpiry(e.states, k.at, c.removableAt())
 	return units
 }
