@@ -50,7 +50,7 @@ type AssumedReleased struct {
 	// Keys is the number of keys that get units back, and Units is their sum. Under several windows, each is the largest
 	// number in any of them.
 	Keys, Units int64
-	// Sketch is true if the keys beyond maxKeys get back their estimates too, which Keys and Units do not include.
+	// Sketch is true if the keys in the sketch get back their estimates too, which Keys and Units do not include.
 	Sketch bool
 	// Risk says in English sentences what the release risks. It is empty if there is nothing to release.
 	Risk string

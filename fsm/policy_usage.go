@@ -271,7 +271,7 @@ type Released struct {
 	// number in any of them.
 	Keys  int64
 	Units escrow.Credits
-	// Sketch is true if the keys beyond maxKeys get back their estimates too, which Keys and Units do not include.
+	// Sketch is true if the keys in the sketch get back their estimates too, which Keys and Units do not include.
 	Sketch bool
 }
 

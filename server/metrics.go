@@ -375,10 +375,10 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	over := r.gauge("tkcoord.policy.worst_overshoot", "{credit}",
 		"Largest usage of any window minus that window's limit. A value above 0 means that the limit was exceeded.")
 	overflowAllowed := r.counter("tkcoord.policy.overflow_allowed", "",
-		"Requests that were allowed for keys beyond maxKeys, by the sketch or by onMaxKeys: allow.")
+		"Requests that were allowed for keys without room, by the sketch or by onMaxKeys: allow.")
 	overflowDenied := r.counter("tkcoord.policy.overflow_denied", "",
-		"Requests that were denied for keys beyond maxKeys, by the sketch or by onMaxKeys: deny.")
-	sketchSize := r.gauge("tkcoord.policy.sketch_size", "By", "Memory of the sketch that counts the policy's keys beyond maxKeys.")
+		"Requests that were denied for keys without room, by the sketch or by onMaxKeys: deny.")
+	sketchSize := r.gauge("tkcoord.policy.sketch_size", "By", "Memory of the sketch that counts the keys for which the policy has no room.")
 	openReservations := r.gauge("tkcoord.policy.open_reservations", "", "Reservations that are neither settled nor expired.")
 	expiredReservations := r.counter("tkcoord.policy.expired_reservations", "",
 		"Reservations, including those of Envoy, that have expired because nobody settled them in time.")

@@ -31,7 +31,7 @@ const (
 	Reason_REASON_LIMIT Reason = 1
 	// The cost exceeds the limit or the burst, so waiting does not help.
 	Reason_REASON_TOO_LARGE Reason = 2
-	// The policy has reached maxKeys, and its sketch or its setting onMaxKeys refused the key. The
+	// The policy has had no room for the key, and its sketch or its setting onMaxKeys refused it. The
 	// time to wait may be too long.
 	Reason_REASON_TOO_MANY_KEYS Reason = 3
 	// The rest of the limit may be unspent, but it is leased to a holder that has not returned it,

@@ -2886,7 +2886,7 @@ type Policy struct {
 	// The maximum number of keys that the policy tracks at the same time. 0 means that only the
 	// maximum state size bounds them.
 	MaxKeys int64 `protobuf:"varint,5,opt,name=max_keys,json=maxKeys,proto3" json:"max_keys,omitempty"`
-	// How the requests of new keys beyond max_keys are decided: sketch, deny or allow. An empty string
+	// How the requests of new keys without room are decided: sketch, deny or allow. An empty string
 	// means sketch.
 	OnMaxKeys string `protobuf:"bytes,21,opt,name=on_max_keys,json=onMaxKeys,proto3" json:"on_max_keys,omitempty"`
 	// If true, nodes and edges do not cache denials.
@@ -5356,7 +5356,7 @@ type UsageEffect struct {
 	Units int64 `protobuf:"varint,4,opt,name=units,proto3" json:"units,omitempty"`
 	// The number of key records and blocks that no longer apply after the change.
 	KeyRecords int64 `protobuf:"varint,5,opt,name=key_records,json=keyRecords,proto3" json:"key_records,omitempty"`
-	// True if the change also forgets the usage of keys beyond maxKeys.
+	// True if the change also forgets the usage of the keys in the sketch.
 	Sketch bool `protobuf:"varint,6,opt,name=sketch,proto3" json:"sketch,omitempty"`
 	// True if ApplyPolicies needs the policy's name in forget_usage. Usage under a limit whose period
 	// is shorter than one minute does not need it.
@@ -5369,7 +5369,7 @@ type UsageEffect struct {
 	// The number of key records that name a plan which the change removes. It needs consent.
 	PlanRecords int64 `protobuf:"varint,10,opt,name=plan_records,json=planRecords,proto3" json:"plan_records,omitempty"`
 	// The number of keys in use that have room for a request now, and would have none after the change. It
-	// leaves out the keys beyond maxKeys, and assumes that no request names a plan.
+	// leaves out the keys in the sketch, and assumes that no request names a plan.
 	DeniedKeys int64 `protobuf:"varint,11,opt,name=denied_keys,json=deniedKeys,proto3" json:"denied_keys,omitempty"`
 	// The number of delegated keys whose usage at their home regions no longer counts after the change.
 	// The fields keys, units and denied_keys cover only what the homes have reported.

@@ -2006,7 +2006,7 @@ type ReleaseAssumedResponse struct {
 	Keys int64 `protobuf:"varint,1,opt,name=keys,proto3" json:"keys,omitempty"`
 	// The sum of those units, which may be admitted a second time.
 	Units int64 `protobuf:"varint,2,opt,name=units,proto3" json:"units,omitempty"`
-	// True if the keys beyond maxKeys get back their estimates too. The other fields do not include them.
+	// True if the keys in the sketch get back their estimates too. The other fields do not include them.
 	Sketch bool `protobuf:"varint,3,opt,name=sketch,proto3" json:"sketch,omitempty"`
 	// What the release risks, in English sentences. It is empty if there is nothing to release.
 	Risk          string `protobuf:"bytes,4,opt,name=risk,proto3" json:"risk,omitempty"`

@@ -122,7 +122,7 @@ func ReleaseAssumedResponse(r fsm.Released) *tkcoordv1.ReleaseAssumedResponse {
 			"together by at most %d.", r.Units))
 	}
 	if r.Sketch {
-		risks = append(risks, "Each key beyond maxKeys, which only a sketch has counted, may use its whole limit again.")
+		risks = append(risks, "Each key that only a sketch has counted may use its whole limit again.")
 	}
 	return &tkcoordv1.ReleaseAssumedResponse{Keys: r.Keys, Units: int64(r.Units), Sketch: r.Sketch, Risk: strings.Join(risks, " ")}
 }

@@ -53,6 +53,8 @@ type ReasonProperties struct {
 	// Message tells the end user of a service why a call was denied. It is "" if the user needs to know
 	// only that a rate limit has denied the call.
 	Message string
+	// Advice tells an operator what would help. It is "" unless the denial shows that the cluster lacks something.
+	Advice string
 
 	// Undecided is true if no policy has decided the request. Only such a request may fail open.
 	Undecided bool
@@ -110,6 +112,8 @@ var reasons = [NumReasons]ReasonProperties{
 	ReasonTooManyKeys: {
 		Name: "TOO_MANY_KEYS", Title: "Too many keys", Ends: EndsIfRetryTime,
 		Message: "the rate limiter has too many keys, and needs more memory or a higher maxKeys",
+		Advice: "Other keys may have caused this denial. The nodes need more memory and a larger maximum state size, " +
+			"or the policy needs a higher maxKeys. The command tkcoord doctor says which.",
 	},
 	ReasonLeasedElsewhere: {Name: "LEASED_ELSEWHERE", Title: "Leased elsewhere", HeldElsewhere: true},
 	ReasonFairShare:       {Name: "FAIR_SHARE", Title: "Fair share used"},

@@ -186,6 +186,18 @@ func TestPeekOfAnyKey(t *testing.T) {
 	}, testcluster.WithNodes(3))
 }
 
+func TestDenialBecauseOfOtherKeysSaysWhatHelps(t *testing.T) {
+	run(t, func(c client) {
+		c.cluster.ApplyPolicies("version: 2\npolicies: {few: {limit: 1, period: 1h, maxKeys: 1, onMaxKeys: deny}}")
+		c.post("/v1/check", `{"policy": "few", "key": "ann"}`).want(200, "allowed=true")
+		c.post("/v1/check", `{"policy": "few", "key": "ann"}`).want(200, `reason="LIMIT"`, "advice=")
+		advice := c.post("/v1/check", `{"policy": "few", "key": "bob"}`).want(200, `reason="TOO_MANY_KEYS"`).field("advice")
+		if !strings.Contains(advice, "memory") || !strings.Contains(advice, "maxKeys") {
+			t.Errorf("the advice is %s", advice)
+		}
+	})
+}
+
 func TestDenialNamesItsWindow(t *testing.T) {
 	const alone = `{"policy": "double", "key": "ann"}`
 	run(t, func(c client) {

@@ -38,7 +38,7 @@ export interface components {
             keys: number;
             /** @description What the release risks, in English sentences. Absent if there is nothing to release. */
             risk?: string;
-            /** @description True if the keys beyond maxKeys get back their estimates too. They are not counted here. */
+            /** @description True if the keys in the sketch get back their estimates too. They are not counted here. */
             sketch?: boolean;
             /**
              * Format: int64
@@ -115,6 +115,8 @@ export interface components {
             waitMs?: number;
         };
         CheckResponse: {
+            /** @description What an operator can do, if the reason is TOO_MANY_KEYS. It is not for end users. */
+            advice?: string;
             /** @description Whether the request may proceed. */
             allowed: boolean;
             /** @description For a stack, the policy that denied it or has the least left. */
@@ -192,6 +194,8 @@ export interface components {
             policy: string;
         };
         Decision: {
+            /** @description What an operator can do, if the reason is TOO_MANY_KEYS. It is not for end users. */
+            advice?: string;
             /** @description Whether the request may proceed. */
             allowed: boolean;
             /**
@@ -827,6 +831,8 @@ export interface components {
             policy: string;
         };
         PartDecision: {
+            /** @description What an operator can do, if the reason is TOO_MANY_KEYS. It is not for end users. */
+            advice?: string;
             /** @description Whether the request may proceed. */
             allowed: boolean;
             /**
@@ -1165,6 +1171,8 @@ export interface components {
             waitMs?: number;
         };
         ReserveResponse: {
+            /** @description What an operator can do, if the reason is TOO_MANY_KEYS. It is not for end users. */
+            advice?: string;
             /** @description Whether the request may proceed. */
             allowed: boolean;
             /** @description For a stack, the policy that denied it or has the least left. */

@@ -25,7 +25,7 @@ func IncompleteOf(all []*tkcoordv1.Incomplete) []Incomplete {
 type AssumedReleased struct {
 	Keys   int64  `json:"keys" doc:"The number of keys that get units back. Under several windows, it is the largest in any of them."`
 	Units  int64  `json:"units" doc:"The sum of those units, which may be admitted a second time."`
-	Sketch bool   `json:"sketch,omitempty" doc:"True if the keys beyond maxKeys get back their estimates too. They are not counted here."`
+	Sketch bool   `json:"sketch,omitempty" doc:"True if the keys in the sketch get back their estimates too. They are not counted here."`
 	Risk   string `json:"risk,omitempty" doc:"What the release risks, in English sentences. Absent if there is nothing to release."`
 }
 

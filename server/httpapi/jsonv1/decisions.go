@@ -15,6 +15,7 @@ type Subject struct {
 type Decision struct {
 	Allowed      bool   `json:"allowed" doc:"Whether the request may proceed."`
 	Reason       string `json:"reason" example:"LIMIT" doc:"NONE, or why the request was refused, such as LIMIT, BLOCKED or UNAVAILABLE."`
+	Advice       string `json:"advice,omitempty" doc:"What an operator can do, if the reason is TOO_MANY_KEYS. It is not for end users."`
 	Window       string `json:"window,omitempty" doc:"The further window of the policy that has denied the request, if one has."`
 	Limit        int64  `json:"limit" doc:"The key's limit, or the burst of a bucket."`
 	Remaining    int64  `json:"remaining" doc:"How many more requests with a cost of 1 would be allowed now."`
@@ -91,7 +92,7 @@ func DecisionOf(d strategy.Decision, nowMs int64) Decision {
 		Allowed: d.Allowed, Reason: d.Reason.String(), Limit: d.Limit, Remaining: d.Remaining, RetryAfterMs: d.RetryAfter,
 		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), FromBalance: d.FromBalance,
 		Shadow: d.Shadowed(), Unenforced: d.Unenforced, RemainingIsEstimate: d.RemainingIsEstimate, Window: d.Window, Fallback: d.Fallback,
-		ChargedAtMs: d.ChargedAt,
+		ChargedAtMs: d.ChargedAt, Advice: strategy.PropertiesOf(d.Reason).Advice,
 	}
 	if out.Allowed {
 		out.RetryAfterMs = 0

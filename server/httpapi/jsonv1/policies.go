@@ -82,7 +82,7 @@ type UsageEffect struct {
 	KeyRecords         int64  `json:"key_records" doc:"The number of key records and blocks that no longer apply."`
 	DelegatedKeys      int64  `json:"delegated_keys,omitempty" doc:"The keys whose unreported usage at their home regions is forgotten."`
 	EndedPeriods       int64  `json:"ended_periods,omitempty" doc:"The number of keys whose ended periods are forgotten."`
-	Sketch             bool   `json:"sketch,omitempty" doc:"True if the usage of keys beyond maxKeys is forgotten."`
+	Sketch             bool   `json:"sketch,omitempty" doc:"True if the usage of the keys in the sketch is forgotten."`
 	NeedsConsent       bool   `json:"needs_forget_usage" doc:"True if the change needs the policy's name in forget_usage."`
 	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when a deleted policy keeps its key records, in Unix ms."`
 	RestoredKeyRecords int64  `json:"restored_key_records,omitempty" doc:"The number of key records that apply again."`

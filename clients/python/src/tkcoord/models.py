@@ -13,7 +13,7 @@ class AssumedReleased:
     risk: str | None = None
     """What the release risks, in English sentences. Absent if there is nothing to release."""
     sketch: bool = False
-    """True if the keys beyond maxKeys get back their estimates too. They are not counted here."""
+    """True if the keys in the sketch get back their estimates too. They are not counted here."""
 
 
 @dataclass(kw_only=True)
@@ -416,6 +416,8 @@ class PartDecision:
     """When the key has its whole limit again, or 0 if that is unknown or never."""
     retry_after_ms: int
     """How long a denied request must wait. It is 0 if waiting does not help."""
+    advice: str | None = None
+    """What an operator can do, if the reason is TOO_MANY_KEYS. It is not for end users."""
     charged_at_ms: int | None = None
     """When the cost was counted, for a refund. Absent if nothing can be refunded."""
     fallback: bool = False
@@ -464,6 +466,8 @@ class CheckResponse:
     """When the key has its whole limit again, or 0 if that is unknown or never."""
     retry_after_ms: int
     """How long a denied request must wait. It is 0 if waiting does not help."""
+    advice: str | None = None
+    """What an operator can do, if the reason is TOO_MANY_KEYS. It is not for end users."""
     binding_policy: str | None = None
     """For a stack, the policy that denied it or has the least left."""
     charged_at_ms: int | None = None

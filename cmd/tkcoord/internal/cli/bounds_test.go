@@ -32,7 +32,7 @@ func TestBounds(t *testing.T) {
 	policies := fileOf(t, "policies.yaml", "version: 2\npolicies:\n  api: {limit: 10, period: 100d}\n")
 	tkcoord(t, "init", at, "--policies", policies).wants(t, exitDone, "")
 	expect(`the state takes [\d.]+ KiB of its maximum size of 469 MiB`, "operator", "bounds")
-	expect(`connections \d+ 50000 --max-connections address 127.0.0.1 \(\d+\)`, "operator", "bounds")
+	expect(`connections \d+ \d+ --max-connections address 127.0.0.1 \(\d+\)`, "operator", "bounds")
 	tkcoord(t, "operator", "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no size is given.*`)
 
 	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--addr", at).wants(t, exitFailed,
@@ -60,6 +60,7 @@ func TestBounds(t *testing.T) {
 		t.Fatal(err)
 	}
 	expect(`(?s:.*)To change that, give the nodes more memory`, "key", "get", "api", "new")
+	expect(`Other keys may have caused this denial. The nodes need more memory`, "check", "api", "new")
 	expect(`policy api \d+ KiB \d+ B`, "operator", "bounds")
 	expect(".*state_bytes=1048576", "audit")
 	_, metrics := httpGet(t, n.cfg.HTTPAddress, "/metrics")

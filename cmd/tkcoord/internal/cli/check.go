@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -18,6 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
@@ -294,6 +296,7 @@ func edgeDecision(d edge.Decision) jsonv1.Decision {
 		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAfterMs: d.ResetAfter.Milliseconds(),
 		RetryAfterMs: headers.RetryAfterMillis(d), Reason: d.Reason.String(), Shadow: d.Shadow, Unenforced: d.Unenforced,
 		RemainingIsEstimate: d.RemainingIsEstimate, Window: d.WindowName, Fallback: d.Fallback, FromBalance: d.FromBalance,
+		Advice: strategy.PropertiesOf(d.Reason).Advice,
 	}
 	if !d.ResetAt.IsZero() {
 		one.ResetAtMs = d.ResetAt.UnixMilli()
@@ -315,6 +318,7 @@ func (r *checkReport) write(w io.Writer, format string) error {
 		}
 		t.row(cells...)
 	}
+	advice := ""
 	for i, d := range r.Decisions {
 		head, bound := "", ""
 		if d.boundBy != nil {
@@ -324,6 +328,11 @@ func (r *checkReport) write(w io.Writer, format string) error {
 			row(decisionHeader, head)
 		}
 		row(d.row(), bound)
+		advice = cmp.Or(advice, d.Advice)
 	}
-	return t.write(w)
+	if err := t.write(w); err != nil || advice == "" {
+		return err
+	}
+	_, err := fmt.Fprintf(w, "\n%s\n", advice)
+	return err
 }

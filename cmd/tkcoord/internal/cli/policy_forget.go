@@ -111,7 +111,7 @@ func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 	note(e.Keys > 0, fmt.Sprintf("forgets the usage of %s (%s) for good", pluralize(e.Keys, "key"), pluralize(e.Units, "unit")))
 	note(e.DelegatedKeys > 0, "forgets "+unreportedUsageText(e.DelegatedKeys)+" for good")
 	note(e.EndedPeriods > 0, "forgets the ended periods of "+pluralize(e.EndedPeriods, "key")+", which may not have been billed")
-	note(e.Sketch, "forgets the usage of the keys beyond maxKeys for good")
+	note(e.Sketch, "forgets the usage of the keys in the sketch for good")
 	records := "forgets " + pluralize(e.KeyRecords, "key record") + " (plans, limits and blocks)"
 	keptUntil := formatSeconds(e.RecordsKeptUntil)
 	note(e.KeyRecords > 0 && keptUntil == "", records+" for good")
@@ -162,7 +162,7 @@ func (p *preview) forgottenText(names []string) string {
 		parts = append(parts, "the ended periods of "+pluralize(ended, "key"))
 	}
 	if sketch {
-		parts = append(parts, "the usage of keys beyond maxKeys")
+		parts = append(parts, "the usage of keys in the sketch")
 	}
 	if records > 0 {
 		parts = append(parts, pluralize(records, "key record"))

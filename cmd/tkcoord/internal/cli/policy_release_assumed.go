@@ -19,7 +19,7 @@ func newPolicyReleaseAssumedCommand(a *cli) *cobra.Command {
 Units are assumed if the cluster cannot know whether they were admitted: the
 credits of a process that has crashed, Fleet leases, the half of a lost home
 region, the credits that were leased before a recovery, and the estimates of
-keys beyond maxKeys. They count against the limit, but not as used.
+keys in the sketch. They count against the limit, but not as used.
 
 Those that were in fact admitted can be admitted a second time after the
 release. The command shows how many that may be, and asks for confirmation. A
