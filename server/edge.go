@@ -144,7 +144,8 @@ func (e *Edge) openFrontEnds() (err error) {
 	}
 	if e.listeners.envoy != nil {
 		e.envoy, err = envoy.NewServer(envoy.Config{
-			Credentials: g.Credentials(handshake.Envoy), Authorize: g.Authorize, Gate: g.Gate(), GateName: g.GateName, Tap: g.Tap,
+			Credentials: g.Credentials(handshake.Envoy), Authorize: g.Authorize,
+			Gate: g.Gate(), GateName: g.GateName, Tap: g.Tap, Registrar: g.Registrar,
 			HasRules: c.HasPolicies, IsReady: func() bool { return e.CheckReady() == nil }, Policies: c.Catalog().Policies,
 			Clock: c.Now, Decide: backend.decide, Upstream: backend, Meter: e.metrics.meter(), Log: e.cfg.Log,
 		})
@@ -184,7 +185,8 @@ func (e *Edge) Run(ctx context.Context) error {
 		g.Go(func() error { return e.envoy.Run(running, e.listeners.envoy) })
 	}
 	if e.listeners.http != nil {
-		g.Go(func() error { return serveHTTP(running, e.listeners.http, e.httpHandler(), e.guard.Handshakes()) })
+		l := limitListener(e.listeners.http, e.cfg.Limits.OpenFiles, e.guard.Handshakes())
+		g.Go(func() error { return serveHTTP(running, l, e.httpHandler()) })
 	}
 	select {
 	case <-running.Done():

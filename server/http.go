@@ -132,6 +132,11 @@ type limitedListener struct {
 	handshakes *handshake.Recorder
 }
 
+// limitListener wraps l. openFiles is guard.Limits.OpenFiles.
+func limitListener(l net.Listener, openFiles int, handshakes *handshake.Recorder) limitedListener {
+	return limitedListener{l, preauth.NewPeerLimiter(openFiles, handshakes), handshakes}
+}
+
 // A limitedConn is a connection of a limitedListener.
 type limitedConn struct {
 	net.Conn
@@ -152,8 +157,7 @@ func (l limitedListener) Accept() (net.Conn, error) {
 }
 
 // serveHTTP serves until ctx ends, and then waits up to two seconds for the requests in flight.
-func serveHTTP(ctx context.Context, l net.Listener, h http.Handler, handshakes *handshake.Recorder) error {
-	l = limitedListener{l, preauth.NewLimiter(preauth.PeerSlots, 1, handshakes), handshakes}
+func serveHTTP(ctx context.Context, l limitedListener, h http.Handler) error {
 	s := &http.Server{
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: preauth.IdleTimeout, MaxHeaderBytes: maxHeaderBytes,
 		ConnContext:                  func(ctx context.Context, c net.Conn) context.Context { return context.WithValue(ctx, connKey{}, c) },

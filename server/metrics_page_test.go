@@ -73,7 +73,7 @@ func TestMetricsPage(t *testing.T) {
 	}
 	edges := newInstruments(meters.Meter("edge"))
 	envoys := newInstruments(meters.Meter("envoy"))
-	forEnvoys, err := envoy.NewServer(envoy.Config{Tap: new(guard.Guard).Tap, Meter: envoys})
+	forEnvoys, err := envoy.NewServer(envoy.Config{Tap: new(guard.Guard).Tap, Registrar: new(guard.Guard).Registrar, Meter: envoys})
 	if err != nil {
 		t.Fatal(err)
 	}

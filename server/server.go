@@ -173,7 +173,8 @@ func (s *Server) Run(ctx context.Context) error {
 	if s.listeners.http != nil {
 		metrics := newMetricsHandler(s.services.WriteMetrics, s.metrics.gatherer, s.log)
 		handler := httpHandler(s.node, s.services, metrics, s.cfg.Profiles, s.cfg.metricsCallers())
-		g.Go(func() error { return serveHTTP(running, s.listeners.http, handler, s.node.Handshakes()) })
+		l := limitListener(s.listeners.http, s.cfg.Limits.OpenFiles, s.node.Handshakes())
+		g.Go(func() error { return serveHTTP(running, l, handler) })
 	}
 	select {
 	case <-running.Done():

@@ -103,7 +103,7 @@ func TestUnreadResponsesTakeSlots(t *testing.T) {
 func TestSurplusMessageIsNotAdmitted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		test := newStrangersTest(t, "tokens", 1)
+		test := newStrangersTest(t, "anonymous", 1)
 		test.sendAndPing(test.config.GRPCAddress, healthCheck(1, 0, emptyMessage+emptyMessage))
 		time.Sleep(time.Second)
 		if stats := test.cluster.Nodes[0].Server().Guard().Gate().Stats(admission.High); stats.InProgress > 0 {

@@ -61,11 +61,12 @@ func enableListeners(config reflect.Value, host string, found []string) []string
 	return found
 }
 
-// openCallers returns the tokens of the nodes, and that of a client named shop.
+// openCallers returns the tokens of the nodes, of the clients shop and bank, and of an operator.
 func openCallers(t *testing.T) *access.Callers {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "callers.yaml")
-	text := "- {name: nodes, role: node, token: token-of-the-nodes}\n- {name: shop, role: client, token: token-of-the-shop}\n"
+	text := "- {name: nodes, role: node, token: token-of-the-nodes}\n- {name: shop, role: client, token: token-of-the-shop}\n" +
+		"- {name: bank, role: client, token: token-of-the-bank}\n- {name: ann, role: operator, token: token-of-the-operator}\n"
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -87,19 +88,23 @@ type strangersTest struct {
 	certs string
 }
 
-// newStrangersTest starts a cluster. mode is "tls", "tokens" or "anonymous".
-func newStrangersTest(t *testing.T, mode string, nodes int) *strangersTest {
+// newStrangersTest starts a cluster. mode is "tls", "tokens", "tls and tokens" or "anonymous". adjust changes the
+// configuration of each node.
+func newStrangersTest(t *testing.T, mode string, nodes int, adjust ...func(*server.Config)) *strangersTest {
 	test := &strangersTest{T: t, certs: t.TempDir()}
 	configure := func(cfg *server.Config) {
 		host, _, _ := net.SplitHostPort(cfg.GRPCAddress)
 		listeners := enableListeners(reflect.ValueOf(cfg).Elem(), host, []string{cfg.Node.Gossip.Bind})
 		cfg.Node.Gossip.SecretKeys = func() [][]byte { return [][]byte{bytes.Repeat([]byte{1}, 16)} }
-		switch mode {
-		case "tls":
+		if strings.Contains(mode, "tls") {
 			cfg.GRPCTLS = openTLS(t, catest.Node(t, test.certs, cfg.Node.ID, host))
 			cfg.Node.TLS = cfg.GRPCTLS
-		case "tokens":
+		}
+		if strings.Contains(mode, "tokens") {
 			cfg.Callers = openCallers(t)
+		}
+		for _, change := range adjust {
+			change(cfg)
 		}
 		if test.listeners == nil {
 			test.config, test.listeners = *cfg, listeners
@@ -194,7 +199,7 @@ func TestSilentConnectionsKeepNobodyOut(t *testing.T) {
 	})
 }
 
-// A connection leaves the preauth.Limiter with the first token, or with its first bytes if the node needs none. A
+// A connection leaves the preauth.Limiter with the first token, or with its first request if the node needs none. A
 // connection that only checks the node's health stays under the limiter, but is not closed while it is in use.
 func TestWhenConnectionsLeaveTheLimiter(t *testing.T) {
 	t.Parallel()
@@ -221,7 +226,7 @@ func TestWhenConnectionsLeaveTheLimiter(t *testing.T) {
 			time.Sleep(2 * time.Second)
 			test.connectMany(test.config.GRPCAddress, preauth.ClientSlots, "")
 			got := []bool{isReady(caller), isOpen(known), isReady(unused), isReady(probe), isOpen(unknown)}
-			if all := mode == "anonymous"; !slices.Equal(got, []bool{true, true, all, all, all}) {
+			if all := mode == "anonymous"; !slices.Equal(got, []bool{true, true, false, all, all}) {
 				t.Errorf("%s: after a flood, these connections are open: %v", mode, got)
 			}
 		})

@@ -80,7 +80,9 @@ type NodeConfig struct {
 	DiskReserve int64
 	// MemoryBytes is the memory that the node may use, or 0 if that is unknown.
 	MemoryBytes int64
-	Proposer    ProposerConfig
+	// OpenFiles is the process's limit on open files, or 0 if that is unknown. It bounds the unauthenticated connections.
+	OpenFiles int
+	Proposer  ProposerConfig
 	// Tick is how often an idle leader writes a log entry although nothing is due. If all nodes
 	// restart, the cluster clock lags by up to Tick more than their downtime, until it is stepped.
 	Tick time.Duration
@@ -365,6 +367,7 @@ func (n *Node) streamConfig() stream.Config {
 	c.ID, c.Cluster, c.ClusterID, c.Log = n.id, n.cfg.Cluster, n.storedCluster, n.log
 	c.Listener, c.Advertise, c.Dial, c.Secrets = n.cfg.RaftListener, n.cfg.RaftAddress, n.cfg.RaftDial, n.cfg.Secrets
 	c.OwnInfo, c.OnHandshake, c.Handshakes = n.directory.encodedOwnInfo, n.directory.acceptHello, n.handshakes
+	c.OpenFiles = n.cfg.OpenFiles
 	c.ClusterVersion, c.OnTooOld, c.OnSuperseded = n.replica.ClusterVersion, n.markTooOld, n.markSuperseded
 	c.OnInboundClosed = n.suspectLeaderExit
 	if t := n.cfg.TLS; t != nil {
@@ -380,6 +383,7 @@ func (n *Node) gossipConfig() (gossip.Config, error) {
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = n.cfg.RaftAddress, n.cfg.GRPCAddress, n.cfg.HTTPAddress
 	c.LogVersion, c.HasState, c.NeverVotes = uint32(fsm.NewestFormat), n.hadState, n.cfg.NeverVotes
 	c.ClusterID, c.Handshakes, c.MemoryMiB = n.storedCluster, n.handshakes, uint32(n.cfg.MemoryBytes>>20)
+	c.OpenFiles = n.cfg.OpenFiles
 	var err error
 	c.Removed, err = n.wasRemoved()
 	return c, err

@@ -40,6 +40,15 @@ func Named(name string) Owner {
 // member.
 func (o Owner) Member(name string) Owner { return o + separator + Named(name) }
 
+// For returns the member that holds the units of o for one use, such as a priority. Unlike in Member, o may be a member. The uses of
+// all members then divide the part of their root.
+func (o Owner) For(use string) Owner {
+	if o.Root() == o {
+		return o.Member(use)
+	}
+	return o + " " + Owner(use)
+}
+
 // Root returns the owner of which o is a member, or o itself if it is not a member.
 func (o Owner) Root() Owner {
 	name, _, _ := strings.Cut(string(o), separator)
@@ -48,11 +57,14 @@ func (o Owner) Root() Owner {
 
 // String returns the name of o for messages.
 func (o Owner) String() string {
-	if name, member, ok := strings.Cut(string(o), separator); ok {
-		return Owner(member).String() + " through " + Owner(name).String()
-	}
-	if o == "" {
+	name, member, isMember := strings.Cut(string(o), separator)
+	switch {
+	case isMember && name == "":
+		return Owner(member).String()
+	case isMember:
+		return Owner(member).String() + " through " + name
+	case o == "":
 		return "anonymous"
 	}
-	return string(o)
+	return name
 }

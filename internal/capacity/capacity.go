@@ -3,7 +3,7 @@
 // all pools, counts the refusals of the pools and of the replicated state, and logs the refused
 // callers. A new pool therefore gets its metrics, its alerts and its log line without further code.
 //
-// The package also relates the memory of a node to the size of its state; see [MemoryNeededFor].
+// The package also relates the memory of a node to the size of its state; see [Layout.MemoryNeededFor].
 package capacity
 
 import (
@@ -111,12 +111,29 @@ func (p *Pool) Acquire(o bound.Owner, n int) error {
 	return err
 }
 
-// Release returns n units that the owner has acquired.
-func (p *Pool) Release(o bound.Owner, n int) {
+// Check returns the error with which Acquire would refuse n units, and neither charges nor reports anything.
+func (p *Pool) Check(o bound.Owner, n int) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.usage.Add(o, -n)
+	return p.usage.Check(p.name, p.limit, o, n)
 }
+
+// RoomWith returns how many more units an owner could take if the pool had the given number of further free units.
+func (p *Pool) RoomWith(o bound.Owner, further int) int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.usage.Room(p.limit+further, o)
+}
+
+// Add charges n units to an owner, even beyond its part.
+func (p *Pool) Add(o bound.Owner, n int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.usage.Add(o, n)
+}
+
+// Release returns n units that the owner has acquired.
+func (p *Pool) Release(o bound.Owner, n int) { p.Add(o, -n) }
 
 func (p *Pool) status() bound.Status {
 	p.mu.Lock()

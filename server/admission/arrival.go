@@ -72,4 +72,4 @@ func (c *Call) endArrival() {
 }
 
 // incompleteOwner returns the owner of the memory of a caller's requests that are still arriving.
-func incompleteOwner(caller string) bound.Owner { return bound.Named(caller).Member("incomplete") }
+func incompleteOwner(caller string) bound.Owner { return bound.Owner(caller).For("incomplete") }

@@ -4,6 +4,8 @@ import (
 	"log/slog"
 	"runtime"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // The right amount of work in progress depends on what the node is short of. If it is short of
@@ -123,7 +125,7 @@ func (g *Gate) tick() {
 	g.mu.Unlock()
 	for _, r := range reports {
 		g.log.Log(slog.LevelWarn, r.caller, "shedding the calls of a caller because the node is overloaded",
-			"caller", r.caller, "priority", r.priority.String())
+			"caller", bound.Owner(r.caller).String(), "priority", r.priority.String())
 	}
 }
 

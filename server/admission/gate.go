@@ -63,7 +63,8 @@ type Config struct {
 
 // A Request describes a call to the gate.
 type Request struct {
-	// Caller names the party with which the call shares a turn.
+	// Caller names the party with which the call shares a turn. It is the text of a bound.Owner. The members of an owner have
+	// turns of their own, and share its part of Config.Bytes.
 	Caller   string
 	Priority Priority
 	// Weight is the work that the call causes; see Weigh. Bytes is the size of the encoded request.
@@ -157,9 +158,9 @@ func (g *Gate) Enqueue(ctx context.Context, req Request) (*Ticket, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	// Each priority has its own part of the caller's memory (see bound.Owner.Member), so that a
+	// Each priority has its own part of the caller's memory (see bound.Owner.For), so that a
 	// caller's checks leave memory for its renewals.
-	t := &Ticket{gate: g, req: req, owner: bound.Named(req.Caller).Member(req.Priority.String()), patience: g.cfg.MaxDelay}
+	t := &Ticket{gate: g, req: req, owner: bound.Owner(req.Caller).For(req.Priority.String()), patience: g.cfg.MaxDelay}
 	hasMemory := g.cfg.Bytes.Acquire(t.owner, req.memory()) == nil
 
 	g.mu.Lock()

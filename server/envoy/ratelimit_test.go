@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"go.opentelemetry.io/otel/metric/noop"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/types/known/structpb"
@@ -77,9 +78,10 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	gateName := func(context.Context) string { return "envoy" }
 	n.Server, err = NewServer(Config{
 		Gate: gate, GateName: gateName, Tap: func(c admission.Classifier) tap.ServerInHandle { return gate.Tap(c, gateName) },
-		HasRules: func() bool { return !n.behind.Load() },
-		IsReady:  func() bool { return true },
-		Policies: c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
+		Registrar: func(s *grpc.Server) grpc.ServiceRegistrar { return s },
+		HasRules:  func() bool { return !n.behind.Load() },
+		IsReady:   func() bool { return true },
+		Policies:  c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
 		Decide: node.Decide, Refund: c.Refund,
 	})
 	if err != nil {

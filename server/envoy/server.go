@@ -53,6 +53,8 @@ type Config struct {
 	GateName func(context.Context) string
 	// Tap returns the handle that sees each call as soon as its headers have arrived.
 	Tap func(admission.Classifier) tap.ServerInHandle
+	// Registrar returns the registrar that bounds the calls of the health service.
+	Registrar func(*grpc.Server) grpc.ServiceRegistrar
 
 	// HasRules reports whether the node has the cluster's policies, which stays so while it has no leader.
 	// Without them it serves no rules, because it would allow all requests of a domain that it does not know yet.
@@ -136,7 +138,7 @@ func NewServer(cfg Config) (*Server, error) {
 	s.grpc.RegisterService(describeService(func(ctx context.Context, read func(any) error) (any, error) {
 		return s.handleCall(ctx, read, cfg.Authorize)
 	}), nil)
-	grpc_health_v1.RegisterHealthServer(s.grpc, s.health)
+	grpc_health_v1.RegisterHealthServer(cfg.Registrar(s.grpc), s.health)
 	s.setHealth(grpc_health_v1.HealthCheckResponse_NOT_SERVING)
 	return s, s.instrument(cfg.Meter)
 }

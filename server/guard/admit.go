@@ -17,7 +17,7 @@ type unaryMethod struct {
 	name     string
 	limit    rpclimit.Limit
 	priority admission.Priority
-	// isGated is false for the service Node, which belongs to Raft and never waits.
+	// isGated is false for the service Node, which belongs to Raft and never waits, and for the calls of strangers.
 	isGated bool
 }
 

@@ -22,6 +22,8 @@ type arrival struct {
 	// authorization is the first header Authorization, or "".
 	authorization   string
 	idempotencyKeys []string
+	// refusal is the result of Guard.authenticate for the call.
+	refusal error
 
 	// Only gRPC has the headers below. The two secrets are the first values of their headers, or "".
 	fleetSecret, monitorSecret string
@@ -46,6 +48,7 @@ func grpcArrival(ctx context.Context) *arrival {
 		wantsIndex: values(reason.IndexHeader) != nil, isForApplication: values(reason.ApplicationHeader) != nil,
 	}
 	a.conn, a.address = grpcConn(ctx)
+	a.refusal = refusalOf(ctx)
 	return a
 }
 

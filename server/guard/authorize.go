@@ -29,7 +29,7 @@ var errNotAtEdge = rpcerr.Forbidden("an edge serves only the calls of the role c
 // that refuses the call. If confined is true, the caller may use only some policies, and the
 // policies that the request names must still be checked with checkPolicies.
 func (g *Guard) authorize(ctx context.Context, a *arrival, method string) (_ context.Context, confined bool, _ error) {
-	if err := cmp.Or(a.conn.refusal, a.conn.conn.check()); err != nil {
+	if err := cmp.Or(g.checkRefusal(a.refusal, method), a.conn.conn.check()); err != nil {
 		return nil, false, err
 	}
 	if g.node == nil && !methods.Allows(method, access.Client) {
@@ -47,6 +47,9 @@ func (g *Guard) authorize(ctx context.Context, a *arrival, method string) (_ con
 	}
 	if err := g.checkServiceSecret(a, c, method); err != nil {
 		return nil, false, err
+	}
+	if !forwardedByNode {
+		a.conn.account.noteToken(c, a.authorization)
 	}
 	call := &incoming.Call{
 		Caller: c, IdempotencyKeys: a.idempotencyKeys, WantsIndex: a.wantsIndex, IsForwarded: a.isForwarded,
@@ -75,7 +78,7 @@ func (g *Guard) AuthorizeEdgeProcess(ctx context.Context, method, policy string)
 // the request uses, or "" if that is not known yet.
 func (g *Guard) Authorize(ctx context.Context, method, policy string) (*access.Identity, error) {
 	if g.IsAuthDisabled() {
-		return &anonymous, nil
+		return g.AuthorizeAnyone(ctx, method, policy)
 	}
 	ctx, confined, err := g.authorize(ctx, grpcArrival(ctx), method)
 	if err != nil {
@@ -88,6 +91,15 @@ func (g *Guard) Authorize(ctx context.Context, method, policy string) (*access.I
 		}
 	}
 	return &c.Identity, nil
+}
+
+// AuthorizeAnyone is like Authorize, for a listener that has InsecureCredentials. It refuses only the calls on a connection that
+// has no room in Limits.Connections.
+func (g *Guard) AuthorizeAnyone(ctx context.Context, method, _ string) (*access.Identity, error) {
+	if err := g.checkRefusal(refusalOf(ctx), method); err != nil {
+		return nil, err
+	}
+	return &anonymous, nil
 }
 
 // anonymous is the identity of all callers while authentication is disabled.

@@ -1,7 +1,8 @@
 // Package guard decides who may call a node, and whether the node has room for the call. Every front end passes its
 // connections and its calls through the node's one [Guard] before it does any other work.
 //
-// A connection is secured, identified and counted once. A call then takes three steps, each as early as it can:
+// A connection is secured once, and counts against its caller once that caller is known. A call then takes three steps,
+// each as early as it can:
 //
 //  1. When its headers have arrived, the caller is identified, and its role must allow the method.
 //  2. When its request has arrived, the call waits for its turn in the admission.Gate.
@@ -16,8 +17,9 @@
 //  3. grpc.go and stream.go apply them to a gRPC server, and http.go and http_conn.go to a server that reads its
 //     own connections. Both admit their calls with admit.go.
 //  4. forwarded.go has the rules for the calls that followers and regions forward.
-//  5. handshake.go, connection.go, preauth.go and pools.go manage connections. incomplete.go, preauth_http2.go,
-//     goaway.go and frames.go follow the frames of HTTP/2, because gRPC does not expose what they need.
+//  5. handshake.go, connection.go, preauth.go, account.go and revoked.go manage connections, and pools.go has the bounds.
+//     incomplete.go, preauth_http2.go, idle_http2.go, goaway.go and frames.go follow the frames of HTTP/2, because gRPC
+//     does not expose what they need.
 //
 // This package is not a stable API.
 package guard

@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/internal/methods"
 	"github.com/tkcoord/tkcoord/server/internal/rpclimit"
 )
 
@@ -36,6 +37,11 @@ func (g *Guard) NewGRPCServer(options ...grpc.ServerOption) *GRPCServer {
 	s := &GRPCServer{guard: g, unary: make(map[string]registeredMethod)}
 	s.Server = grpc.NewServer(append(options, grpc.Creds(g.Credentials(handshake.GRPC)), grpc.InTapHandle(g.Tap(s.classify)))...)
 	return s
+}
+
+// Registrar returns the registrar for services of a server that has the credentials and the Tap of g, and rpclimit.ServerOptions.
+func (g *Guard) Registrar(server *grpc.Server) grpc.ServiceRegistrar {
+	return &GRPCServer{Server: server, guard: g, unary: make(map[string]registeredMethod)}
 }
 
 // classify implements admission.Classifier.
@@ -71,12 +77,17 @@ func (s *GRPCServer) RegisterService(desc *grpc.ServiceDesc, service any) {
 
 // guardUnary returns the handler that authorizes and serves the calls of m, and reports each to Config.Observe.
 func (s *GRPCServer) guardUnary(m *registeredMethod) grpc.MethodHandler {
+	isPublic, forStrangers := methods.IsPublic(m.name), *m
+	forStrangers.isGated = false
 	return func(_ any, ctx context.Context, receive func(any) error, _ grpc.UnaryServerInterceptor) (res any, err error) {
 		start := time.Now()
 		defer func() { s.guard.ObserveCall(m.name, status.Code(err), time.Since(start)) }()
 		ctx, confined, err := s.guard.authorize(ctx, grpcArrival(ctx), m.name)
 		if err != nil {
 			return nil, err
+		}
+		if isPublic && isOfStranger(ctx) {
+			return s.serveUnary(ctx, &forStrangers, confined, receive)
 		}
 		return s.serveUnary(ctx, m, confined, receive)
 	}

@@ -87,9 +87,11 @@ type Guard struct {
 	node       *transport.Node
 	catalog    *catalog.Catalog
 	handshakes *handshake.Recorder
+	bounds     *capacity.Monitor
 	isStopping func() bool
-	// strangers bounds the connections whose clients have not authenticated yet.
+	// strangers bounds the connections whose clients have not authenticated yet, and accounts bounds the others.
 	strangers              *preauth.Limiter
+	accounts               *connectionPool
 	gate                   *admission.Gate
 	pools                  Pools
 	fleetGate, monitorGate secretGate
@@ -130,13 +132,18 @@ func newGuard(cfg Config, bounds *capacity.Monitor, handshakes *handshake.Record
 		cfg.Queued = func(admission.Priority, time.Duration) {}
 	}
 	g := &Guard{
-		cfg: cfg, node: cfg.Node, catalog: cfg.Catalog, handshakes: handshakes, isStopping: isStopping, pools: newPools(bounds, cfg.Limits),
+		cfg: cfg, node: cfg.Node, catalog: cfg.Catalog, handshakes: handshakes, bounds: bounds, isStopping: isStopping,
+		pools: newPools(bounds, cfg.Limits),
 		// The connections of strangers take at most a quarter of the processors, or half of one.
-		strangers:   preauth.NewLimiter(preauth.ClientSlots, max(1, runtime.GOMAXPROCS(0)/2), handshakes),
+		strangers: preauth.NewLimiter(preauth.Config{
+			Slots: cmp.Or(cfg.Limits.StrangerSlots, DefaultLimits().StrangerSlots), Processors: max(1, runtime.GOMAXPROCS(0)/2),
+			OpenFiles: cfg.Limits.OpenFiles, Recorder: handshakes,
+		}),
 		fleetGate:   secretGate{"fleet", reason.FleetSecretHeader, secretsOf(cfg.FleetSecrets), cfg.TrustsRemoteCallers},
 		monitorGate: secretGate{"monitor", reason.MonitorSecretHeader, secretsOf(cfg.MonitorSecrets), cfg.TrustsRemoteCallers},
 		refusals:    &refusals{observe: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)},
 	}
+	g.accounts = newConnectionPool(g.pools.connections, !g.IsAuthDisabled())
 	gate.MaxDelay, gate.Bytes = cmp.Or(cfg.MaxQueueDelay, admission.DefaultMaxDelay), g.pools.requestBytes
 	gate.Observe, gate.Log = cfg.Queued, cfg.Log
 	g.gate = admission.NewGate(gate)

@@ -16,7 +16,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
-	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
@@ -83,40 +82,47 @@ type connInfo struct {
 	conn *connection
 	// reconnector is nil only in the zero value.
 	reconnector *reconnector
-	// refusal is the status for all calls on a connection beyond its caller's part of Limits.Connections.
-	refusal error
-	// limited is the connection below TLS and pacing.
-	limited *preauth.Conn
+	// account is nil only in the zero value.
+	account *account
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	// NB: The listener must not wrap the connection, because gRPC sets TCP_USER_TIMEOUT only on a *net.TCPConn.
-	g, limited := k.guard, k.guard.strangers.Admit(k.listener, raw)
-	watch := func(conn net.Conn, paced *admission.Conn, caller *incoming.Caller) net.Conn {
-		if !limited.IsAuthenticated() {
-			conn = newStrangerHTTP2Conn(conn, limited, k.open || g.isTrusted(caller))
+	g := k.guard
+	a := g.newAccount(k.listener, raw, k.open)
+	watch := func(conn net.Conn, paced *admission.Conn) net.Conn {
+		conn = newStrangerHTTP2Conn(conn, a.limited)
+		if a.servesAnonymous {
+			conn = newIdleHTTP2Conn(conn, a)
 		}
-		c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(g.gate.IncompleteAccount(caller.GateName()))}
+		c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(a.isStranger, func(n int) error {
+			return g.gate.IncompleteAccount(a.caller.Load().GateName())(n)
+		})}
 		paced.Drain = c.goAway
 		return c
 	}
-	conn, info, err := g.handshake(k.listener, limited, g.gate.NewConn(limited), k.TransportCredentials.ServerHandshake, watch)
+	conn, info, err := g.handshake(k.listener, a, g.gate.NewConn(a.limited), k.TransportCredentials.ServerHandshake, watch)
 	if err != nil {
-		_ = limited.Close() // gRPC closes only raw.
+		_ = a.limited.Close() // gRPC closes only raw.
 	}
 	return conn, info, err
 }
 
-// handshake secures a new connection, identifies its client and charges the connection to that client.
-// paced wraps limited. secure performs the TLS handshake, if any. watch wraps the secured connection for its
+// newAccount puts a connection that a listener has just accepted under g.strangers. isOpen is identifyingCredentials.open.
+func (g *Guard) newAccount(listener handshake.Listener, raw net.Conn, isOpen bool) *account {
+	return &account{pool: g.accounts, limited: g.strangers.Admit(listener, raw), servesAnonymous: isOpen || g.ServesAnonymous()}
+}
+
+// handshake secures a new connection. If the client has a certificate, handshake identifies it and charges the connection to it.
+// paced wraps a.limited. secure performs the TLS handshake, if any. watch wraps the secured connection for its
 // protocol, and must set paced.Drain. The returned AuthInfo is a connInfo unless there is an error.
 func (g *Guard) handshake(
 	listener handshake.Listener,
-	limited *preauth.Conn,
+	a *account,
 	paced *admission.Conn,
 	secure secureFunc,
-	watch func(conn net.Conn, paced *admission.Conn, caller *incoming.Caller) net.Conn,
+	watch func(conn net.Conn, paced *admission.Conn) net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
 	caller := &incoming.Caller{Address: paced.RemoteAddr().String()}
 	watched := g.handshakes.Watch(listener, paced)
@@ -125,12 +131,11 @@ func (g *Guard) handshake(
 		watched.Fail(err)
 		return conn, info, err
 	}
-	conn = g.handshakes.ExpectHTTP(listener, conn)
-	id := connInfo{AuthInfo: info, caller: caller, limited: limited, reconnector: &reconnector{conn: paced, opened: time.Now()}}
+	conn = accountedConn{g.handshakes.ExpectHTTP(listener, conn), a}
+	id := connInfo{AuthInfo: info, caller: caller, account: a, reconnector: &reconnector{conn: paced, opened: time.Now()}}
 	t, _ := info.(credentials.TLSInfo)
 	if len(t.State.PeerCertificates) == 0 { // Each request is then identified by its token.
-		conn, id.refusal = g.pools.admitConnection(conn, paced, caller)
-		return watch(conn, paced, caller), id, nil
+		return watch(conn, paced), id, nil
 	}
 	caller.Via = incoming.ByCertificate
 	caller.Identity, id.noRoleErr = access.IdentifyCertificate(t.State.PeerCertificates[0], g.node.Cluster())
@@ -145,11 +150,8 @@ func (g *Guard) handshake(
 		watched.Fail(err)
 		return nil, nil, errors.Join(err, conn.Close())
 	}
-	conn, id.refusal = g.pools.admitConnection(conn, paced, caller)
-	if g.isTrusted(caller) {
-		limited.Authenticate()
-	}
-	conn = watch(conn, paced, caller)
+	conn = watch(conn, paced)
+	_ = g.authenticate(&arrival{conn: id}, "") // Each call tries again, and reports a refusal.
 	id.conn = g.connections.add(conn, paced, paced.Drain, p, caller, g.cfg.Log)
 	return id.conn, id, nil
 }

@@ -59,7 +59,7 @@ func (g *Guard) BeginHTTP(ctx context.Context, conn *HTTPConn, h HTTPHeaders, me
 	r := &HTTPRequest{guard: g, method: method, traceparent: h.Traceparent}
 	r.arrival = arrival{conn: conn.info, address: conn.RemoteAddr(), authorization: h.Authorization, idempotencyKeys: h.IdempotencyKeys}
 	ctx = admission.WithConn(ctx, conn.paced)
-	g.authenticate(&r.arrival) // The console may have found a token that AcceptHTTP has not seen.
+	r.arrival.refusal = g.authenticate(&r.arrival, method) // The console may have found a token that AcceptHTTP has not seen.
 	g.reconnectIfUnready(&conn.info, method)
 	err := g.screen(ctx, &r.arrival, methods.Priority(method))
 	if err != nil {

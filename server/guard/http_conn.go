@@ -39,19 +39,21 @@ type HTTPConn struct {
 	info connInfo
 	// isAccepted is true once AcceptHTTP has been called. A connection has one request at a time.
 	isAccepted bool
+	// isRefused is true if the caller of the latest request had no room for the connection.
+	isRefused bool
 	// draining is true once the client should reconnect.
 	draining atomic.Bool
 }
 
 // NewHTTPConn wraps a connection that the listener of the HTTP API has accepted.
 func (g *Guard) NewHTTPConn(raw net.Conn) *HTTPConn {
-	limited := g.strangers.Admit(handshake.API, raw)
-	paced := g.gate.NewConn(limited)
+	a := g.newAccount(handshake.API, raw, false)
+	paced := g.gate.NewConn(a.limited)
 	c := &HTTPConn{Conn: paced, paced: paced}
 	paced.Drain = func() { c.draining.Store(true) }
 	c.handshake = sync.OnceValues(func() (net.Conn, error) {
-		conn, info, err := g.handshake(handshake.API, limited, paced, g.secureHTTP,
-			func(conn net.Conn, _ *admission.Conn, _ *incoming.Caller) net.Conn { return conn })
+		conn, info, err := g.handshake(handshake.API, a, paced, g.secureHTTP,
+			func(conn net.Conn, _ *admission.Conn) net.Conn { return conn })
 		c.info, _ = info.(connInfo)
 		return conn, err
 	})
@@ -110,9 +112,15 @@ func (c *HTTPConn) Close() error {
 }
 
 // Draining reports whether the next response should close the connection, for example because the
-// client's certificate is about to expire. The handshake must be complete.
+// client's certificate is about to expire. AcceptHTTP must have been called.
 func (c *HTTPConn) Draining() bool {
-	return c.draining.Load() || c.info.refusal != nil
+	// A refused connection is closed, so that the client's pool uses the connections that have been accepted.
+	return c.draining.Load() || c.isRefused
+}
+
+// SetIdle must be called when the response to a request has been written, and the connection stays open.
+func (c *HTTPConn) SetIdle() {
+	_ = c.info.account.setBusy(false) // The next read fails if the connection is closed.
 }
 
 // AcceptHTTP must precede all work for a request on conn, whatever its path. It delays the request of a client
@@ -122,12 +130,20 @@ func (g *Guard) AcceptHTTP(conn *HTTPConn, authorization string) (end func(), er
 		return func() {}, status.Errorf(codes.Unavailable, "handshake: %v", err)
 	}
 	conn.isAccepted = true
-	limited := conn.info.limited
-	if limited.IsAuthenticated() || g.authenticate(&arrival{conn: conn.info, authorization: authorization}) == nil {
+	account := conn.info.account
+	if err := account.setBusy(true); err != nil {
+		return func() {}, status.Errorf(codes.Unavailable, "the connection was evicted: %v", err)
+	}
+	conn.isRefused = false
+	if account.isStranger() {
+		refusal := g.authenticate(&arrival{conn: conn.info, authorization: authorization}, "")
+		conn.isRefused = refusal != nil
+	}
+	if !account.isStranger() {
 		return func() {}, nil
 	}
-	end = limited.BeginRequest()
-	if limited.WaitToServe() != nil {
+	end = account.limited.BeginRequest()
+	if account.limited.WaitToServe() != nil {
 		return end, admission.Status(admission.ErrOverloaded)
 	}
 	return end, nil
@@ -136,5 +152,5 @@ func (g *Guard) AcceptHTTP(conn *HTTPConn, authorization string) (end func(), er
 // LacksRole reports whether the client has a certificate that gives it no role, and so may call nothing but the
 // public methods. AcceptHTTP must have been called.
 func (c *HTTPConn) LacksRole() bool {
-	return c.info.caller.Via == incoming.ByCertificate && c.info.isStranger()
+	return c.info.caller.Via == incoming.ByCertificate && c.info.account.isStranger() && !c.isRefused
 }

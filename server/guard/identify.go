@@ -19,8 +19,22 @@ var (
 // the original caller, as named by that node. If authentication is disabled, every client may pose
 // as such a node.
 func (g *Guard) identify(a *arrival) (c *incoming.Caller, forwardedByNode bool, why error) {
+	c, why = g.identifyClient(a)
+	mayForward := a.conn.caller != nil && (c.Role == access.Node || g.IsAuthDisabled())
+	if !mayForward {
+		return c, false, why
+	}
+	original := incoming.CallerFromHeader(a.originalCaller)
+	if original == nil {
+		return c, false, why
+	}
+	return g.trustedCaller(c, original), true, nil
+}
+
+// identifyClient is like identify, but returns the forwarding node for a forwarded call.
+func (g *Guard) identifyClient(a *arrival) (c *incoming.Caller, why error) {
 	if a.conn.caller == nil {
-		return &incoming.Caller{}, false, errNoToken
+		return &incoming.Caller{}, errNoToken
 	}
 	c, why = a.conn.caller, a.conn.noRoleErr
 	switch {
@@ -33,14 +47,7 @@ func (g *Guard) identify(a *arrival) (c *incoming.Caller, forwardedByNode bool, 
 			c, why = &incoming.Caller{Identity: id, Via: c.Via, Address: c.Address}, nil
 		}
 	}
-	if c.Role != access.Node && !g.IsAuthDisabled() {
-		return c, false, why
-	}
-	original := incoming.CallerFromHeader(a.originalCaller)
-	if original == nil {
-		return c, false, why
-	}
-	return g.trustedCaller(c, original), true, nil
+	return c, why
 }
 
 // trustedCaller reduces original, the caller that the node forwarder has named, to what this node

@@ -18,6 +18,8 @@ const chargeUnit = 64 << 10
 // gate. gRPC does not expose this number, so incompleteRequests follows the frames that gRPC reads.
 // It is safe for concurrent use.
 type incompleteRequests struct {
+	// isStranger reports whether the connection is still under Guard.strangers, which then bounds its bytes instead of charge.
+	isStranger func() bool
 	// charge adds n bytes to the connection's account, or fails and adds nothing. A negative n never fails.
 	charge func(n int) error
 
@@ -41,8 +43,10 @@ type incompleteMessage struct {
 	compressed bool
 }
 
-func newIncompleteRequests(charge func(n int) error) *incompleteRequests {
-	return &incompleteRequests{charge: charge, streams: make(map[uint32]incompleteMessage), frames: newClientScanner()}
+func newIncompleteRequests(isStranger func() bool, charge func(n int) error) *incompleteRequests {
+	return &incompleteRequests{
+		isStranger: isStranger, charge: charge, streams: make(map[uint32]incompleteMessage), frames: newClientScanner(),
+	}
 }
 
 // advance follows the bytes that were read from the connection. It fails if the connection's
@@ -106,7 +110,7 @@ func (r *incompleteRequests) remove(id uint32) {
 // settle brings the charge up to date.
 func (r *incompleteRequests) settle() error {
 	n := r.bytes/chargeUnit*chargeUnit - r.charged
-	if n == 0 {
+	if n == 0 || r.isStranger() {
 		return nil
 	}
 	if err := r.charge(n); err != nil {
@@ -121,7 +125,7 @@ func (r *incompleteRequests) reset(id uint32) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.remove(id)
-	_ = r.settle() // It fails only after advance has failed, which ends the connection.
+	_ = r.settle() // If it fails, so does the next call of advance, which ends the connection.
 }
 
 // close releases the charge.

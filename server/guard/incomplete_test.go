@@ -36,7 +36,7 @@ func TestIncompleteRequests(t *testing.T) {
 	} {
 		for _, readSize := range []int{1, 7, 1 << 20} {
 			charged := 0
-			r := newIncompleteRequests(func(n int) error {
+			r := newIncompleteRequests(func() bool { return false }, func(n int) error {
 				charged += n
 				return nil
 			})
@@ -56,7 +56,7 @@ func TestIncompleteRequests(t *testing.T) {
 		}
 	}
 	full := errors.New("full")
-	r := newIncompleteRequests(func(int) error { return full })
+	r := newIncompleteRequests(func() bool { return false }, func(int) error { return full })
 	if err := r.advance(append(make([]byte, clientPrefaceLen), begun(1)...)); !errors.Is(err, full) {
 		t.Errorf("advance = %v, want the error of charge", err)
 	}

@@ -2,25 +2,20 @@ package guard
 
 import (
 	"cmp"
-	"net"
-	"sync"
-	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/methods"
-	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
 // Limits bounds what clients can keep open at one node. Each bound is divided among the callers, of
 // which one alone can take 80 %; see package bound. A field that is 0 selects its default.
 type Limits struct {
-	// Connections bounds the connections of clients, but not those with the certificate of a node.
-	// Without a certificate, the caller is not known yet, and the bound is divided by IP address.
+	// Connections bounds the connections of known callers and of listeners without authentication, but not those of nodes and
+	// operators; see account.go.
 	Connections int
 	// Streams bounds the open streams, except those that only nodes or operators may open. An idle
 	// stream takes about 13 KB of memory.
@@ -36,16 +31,22 @@ type Limits struct {
 	Scans int
 	// RequestBytes bounds the memory of the calls that are arriving, waiting for admission or in progress.
 	RequestBytes int
+
+	// StrangerSlots bounds the memory of the connections that have not authenticated; see preauth.Config.Slots.
+	StrangerSlots int
+	// OpenFiles is the process's limit on open files, or 0 if that is unknown. It bounds the connections of strangers.
+	OpenFiles int
 }
 
 // DefaultLimits returns the limits of a node.
 func DefaultLimits() Limits {
 	return Limits{
 		Connections: 50_000, Streams: 50_000, MonitorStreams: 256, Waiters: 50_000, Scans: 256, RequestBytes: admission.DefaultMaxBytes,
+		StrangerSlots: preauth.ClientSlots,
 	}
 }
 
-// Pools has one pool for each field of Limits. Use incoming.Occupy to take from one.
+// Pools has one pool for each bound in Limits. Use incoming.Occupy to take from one.
 type Pools struct {
 	MonitorStreams, Waiters, Scans     *capacity.Pool
 	connections, streams, requestBytes *capacity.Pool
@@ -69,38 +70,4 @@ func newPools(m *capacity.Monitor, l Limits) Pools {
 func isBoundedStream(method string) bool {
 	isPrivileged := methods.IsOnlyFor(method, access.Node) || methods.IsOnlyFor(method, access.Operator)
 	return !isPrivileged && method != tkcoordv1.Upload_CallInChunks_FullMethodName
-}
-
-// admitConnection charges a connection to its caller until it is closed, and returns the connection
-// that gRPC must use. raw is the connection below TLS.
-//
-// A connection beyond the caller's part is closed after closeGrace, and until then its calls must be
-// refused with the status in refusal. If it were closed at once, the client would take the node for
-// unreachable and apply its fail policy.
-func (p *Pools) admitConnection(conn, raw net.Conn, caller *incoming.Caller) (_ net.Conn, refusal error) {
-	if caller.Role == access.Node {
-		return conn, nil
-	}
-	owner := caller.Owner()
-	if caller.Via == "" {
-		host, _, _ := net.SplitHostPort(caller.Address) // An address without a port yields the empty host.
-		owner = bound.Named("address " + host)
-	}
-	if err := p.connections.Acquire(owner, 1); err != nil {
-		time.AfterFunc(closeGrace, func() { _ = raw.Close() }) // gRPC then gets a read error and cleans up.
-		return conn, rpcerr.Exhausted(err)
-	}
-	return &chargedConn{Conn: conn, release: sync.OnceFunc(func() { p.connections.Release(owner, 1) })}, nil
-}
-
-// A chargedConn is a connection that counts against Limits.Connections.
-type chargedConn struct {
-	net.Conn
-	release func()
-}
-
-// Close implements net.Conn.
-func (c *chargedConn) Close() error {
-	c.release()
-	return c.Conn.Close()
 }

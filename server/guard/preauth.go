@@ -8,35 +8,58 @@ import (
 	"google.golang.org/grpc/tap"
 
 	"github.com/tkcoord/tkcoord/internal/security/access"
-	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/methods"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
 // The listeners for gRPC, Envoy and the HTTP API share one preauth.Limiter, Guard.strangers. A connection leaves it as soon as its client
-// has shown a certificate or a token with a role, or has begun to speak to a listener that needs none. The bounds of
-// Limits and the gate then take over. Any other client, such as a health probe, remains a stranger.
+// has shown a certificate or a token with a role, or has sent a request to a listener that needs none, if the client has room in
+// Limits.Connections. The bounds of Limits and the gate then take over. Any other client, such as a health probe, remains a stranger.
+// The limiter alone bounds a stranger, who therefore takes nothing of those bounds.
 
-// isStranger reports whether the connection is still under Guard.strangers.
-func (c *connInfo) isStranger() bool { return c.limited != nil && !c.limited.IsAuthenticated() }
-
-// isTrusted reports whether the connection of c may leave Guard.strangers. c is identified as far as the client has made
-// that possible.
-func (g *Guard) isTrusted(c *incoming.Caller) bool {
-	return c.Role != access.None || g.ServesAnonymous() || g.isLenientWith(c)
+// authenticate takes the connection of a call of method out of Guard.strangers if the call identifies a caller. It returns a
+// *bound.Error if that caller has no room for the connection. method is "" if it is not known yet.
+func (g *Guard) authenticate(a *arrival, method string) (refusal error) {
+	account := a.conn.account
+	if !account.isStranger() {
+		return nil
+	}
+	c, _ := g.identifyClient(a)
+	if isTrusted := c.Role != access.None || account.servesAnonymous || g.isLenientWith(c); !isTrusted {
+		return nil
+	}
+	// Without authentication, only its calls show that a client is a node or an operator.
+	isAdministrative := a.isForwarded || (methods.Roles(method) != nil && !methods.Allows(method, access.Edge))
+	if err := account.charge(c, isAdministrative && g.IsAuthDisabled()); err != nil {
+		return err
+	}
+	g.watchCredentials(a)
+	return nil
 }
 
-// authenticate releases the connection of a call if the call identifies a caller. It returns the
-// connection if that is still that of a stranger, and otherwise nil.
-func (g *Guard) authenticate(a *arrival) (stranger *preauth.Conn) {
-	if !a.conn.isStranger() {
+// checkRefusal returns the status error for a call of method whose connection authenticate has refused, and otherwise nil. Strangers
+// may call the public methods, and so may a caller without room.
+func (g *Guard) checkRefusal(refusal error, method string) error {
+	if refusal == nil || methods.IsPublic(method) {
 		return nil
 	}
-	if c, forwardedByNode, _ := g.identify(a); forwardedByNode || g.isTrusted(c) {
-		a.conn.limited.Authenticate()
-		return nil
-	}
-	return a.conn.limited
+	g.bounds.Report(refusal)
+	return rpcerr.Exhausted(refusal)
+}
+
+// refusalKey is the context key under which Tap passes the result of authenticate on to the handler of a gRPC call.
+type refusalKey struct{}
+
+func refusalOf(ctx context.Context) error {
+	refusal, _ := ctx.Value(refusalKey{}).(error)
+	return refusal
+}
+
+// isOfStranger reports whether the gRPC call in ctx has arrived on a connection that is still under Guard.strangers.
+func isOfStranger(ctx context.Context) bool {
+	conn, _ := grpcConn(ctx)
+	return conn.account.isStranger()
 }
 
 // maxStrangerHeaders bounds the decompressed headers of a stranger's gRPC call, in bytes, so that they fit into
@@ -63,9 +86,14 @@ func (g *Guard) Tap(classify admission.Classifier) tap.ServerInHandle {
 	screen := g.gate.Tap(classify, g.GateName)
 	return func(ctx context.Context, info *tap.Info) (context.Context, error) {
 		conn, _ := grpcConn(ctx)
-		if conn.isStranger() {
-			if stranger := g.authenticate(grpcArrival(ctx)); stranger != nil && headerSize(info.Header) > maxStrangerHeaders {
-				stranger.Abort(errLargeHeaders) // NB: Refusing only the call would leak its timer; see admission.Gate.Tap.
+		if conn.account.isStranger() {
+			if refusal := g.authenticate(grpcArrival(ctx), info.FullMethodName); refusal != nil {
+				ctx = context.WithValue(ctx, refusalKey{}, refusal)
+				conn.reconnectIfStillRefused()
+			}
+			if headerSize(info.Header) > maxStrangerHeaders {
+				// NB: Refusing only the call would leak its timer; see admission.Gate.Tap.
+				conn.account.limited.Abort(errLargeHeaders) // This does nothing if the connection has just authenticated.
 			}
 		}
 		g.reconnectIfUnready(&conn, info.FullMethodName)

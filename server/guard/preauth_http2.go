@@ -24,8 +24,6 @@ var (
 type strangerHTTP2Conn struct {
 	net.Conn
 	limited *preauth.Conn
-	// trusted is true if the client's preface authenticates the connection.
-	trusted bool
 	// mustWaitForTurn is true if the last Read has ended with the headers of a request. Only Read uses it.
 	mustWaitForTurn bool
 
@@ -53,9 +51,9 @@ type strangerRequest struct {
 	message incompleteMessage
 }
 
-func newStrangerHTTP2Conn(conn net.Conn, limited *preauth.Conn, trusted bool) *strangerHTTP2Conn {
+func newStrangerHTTP2Conn(conn net.Conn, limited *preauth.Conn) *strangerHTTP2Conn {
 	return &strangerHTTP2Conn{
-		Conn: conn, limited: limited, trusted: trusted,
+		Conn: conn, limited: limited,
 		lock: make(chan struct{}, 1), in: newClientScanner(), requests: make(map[uint32]*strangerRequest),
 	}
 }
@@ -132,9 +130,6 @@ func (c *strangerHTTP2Conn) applyClientFrame(f framePiece) error {
 	switch {
 	case !c.hasPreface && f.last:
 		c.hasPreface = true
-		if c.trusted {
-			c.limited.Authenticate()
-		}
 		c.limited.BeginRequest()() // A client may connect long before its first call.
 	case f.first && f.kind == frameHeaders:
 		if f.stream <= c.lastStream {

@@ -15,10 +15,10 @@ import (
 // newStrangerPipe returns both ends of a connection whose client sends a preface and then frames.
 func newStrangerPipe(t *testing.T, frames string) (client net.Conn, server *strangerHTTP2Conn) {
 	client, raw := net.Pipe()
-	limited := preauth.NewLimiter(preauth.ClientSlots, 1, nil).Admit(handshake.GRPC, raw)
+	limited := preauth.NewLimiter(preauth.Config{Slots: preauth.ClientSlots, Processors: 1}).Admit(handshake.GRPC, raw)
 	t.Cleanup(func() { _ = limited.Close() })
 	go func() { _, _ = io.WriteString(client, strings.Repeat("P", clientPrefaceLen)+frames) }() // The server may close the connection.
-	return client, newStrangerHTTP2Conn(limited, limited, false)
+	return client, newStrangerHTTP2Conn(limited, limited)
 }
 
 func emptyHeaders(stream byte) string {

@@ -21,7 +21,25 @@ const reconnectInterval = 5 * time.Second
 type reconnector struct {
 	conn   *admission.Conn
 	opened time.Time
-	once   sync.Once
+	// once guards the call of Drain, and refused the timer of reconnectIfStillRefused.
+	once, refused sync.Once
+}
+
+// reconnect asks the client to send its further calls on a new connection. It does not block, and only its first call has an effect.
+func (r *reconnector) reconnect() {
+	r.once.Do(func() { go r.conn.Drain() }) // Drain may block, at most until the connection ends.
+}
+
+// reconnectIfStillRefused asks the client of a connection without room to reconnect, unless it gets room soon. A load balancer may
+// then choose another node. The delay bounds the rate of handshakes.
+func (c connInfo) reconnectIfStillRefused() {
+	c.reconnector.refused.Do(func() {
+		time.AfterFunc(closeGrace, func() {
+			if c.account.isStranger() {
+				c.reconnector.reconnect()
+			}
+		})
+	})
 }
 
 // reconnectIfUnready asks the client of a call of method on conn to reconnect if this node is not ready. It does so only for
@@ -37,6 +55,6 @@ func (g *Guard) reconnectIfUnready(conn *connInfo, method string) {
 		return
 	}
 	if isStopping || time.Since(r.opened) >= reconnectInterval {
-		r.once.Do(func() { go r.conn.Drain() }) // Drain may block, at most until the connection ends.
+		r.reconnect()
 	}
 }

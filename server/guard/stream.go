@@ -26,7 +26,7 @@ func (g *Guard) guardStream(stream grpc.ServerStream, method string, handler fun
 	if err != nil {
 		return err
 	}
-	if isBoundedStream(method) {
+	if isBoundedStream(method) && !isOfStranger(ctx) {
 		release, err := incoming.Occupy(ctx, g.pools.streams)
 		if err != nil {
 			return err

@@ -157,11 +157,11 @@ func (c client) send(text string) net.Conn {
 func TestSlowClients(t *testing.T) {
 	const head = "POST /v1/check HTTP/1.1\r\nHost: localhost\r\n"
 	run(t, func(c client) {
-		// Stalled connections count against the bound, until they time out.
+		// Stalled requests count against the bound on connections, until they time out.
 		begin, silent := time.Now(), c.send("")
 		slow := c.send(head + "Content-Length: 100\r\n\r\n{")
-		for range 6 {
-			c.send(head)
+		for range 7 {
+			c.send(head + "Content-Length: 100\r\n\r\n{")
 		}
 		time.Sleep(time.Second)
 		c.post("/v1/check", checkAnn).want(429, `reason="EXHAUSTED"`).wantHeader("Retry-After", "1")
@@ -174,6 +174,7 @@ func TestSlowClients(t *testing.T) {
 		if res.StatusCode != http.StatusRequestTimeout || time.Since(begin) > 16*time.Second {
 			t.Errorf("an incomplete body got %s after %v", res.Status, time.Since(begin))
 		}
+		time.Sleep(time.Second) // net/http waits for half a second before it closes a connection with an unread body.
 		c.post("/v1/check", checkAnn).want(200, "remaining=9")
 	}, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.Connections = 10 }))
 }

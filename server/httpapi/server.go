@@ -92,15 +92,22 @@ func NewServer(cfg Config) *Server {
 		ErrorLog:                     slog.NewLogLogger(cfg.Log.Handler(), slog.LevelError),
 		ConnContext:                  func(ctx context.Context, c net.Conn) context.Context { return context.WithValue(ctx, connKey{}, c) },
 		DisableGeneralOptionsHandler: true, // It would bypass the throttle for requests.
-		ConnState: func(_ net.Conn, state http.ConnState) {
-			if state == http.StateNew {
-				s.connections.Add(1)
-			} else if state == http.StateClosed {
-				s.connections.Done()
-			}
-		},
+		ConnState:                    s.noteState,
 	}
 	return s
+}
+
+// noteState implements http.Server.ConnState.
+func (s *Server) noteState(conn net.Conn, state http.ConnState) {
+	switch state {
+	case http.StateNew:
+		s.connections.Add(1)
+	case http.StateIdle:
+		conn.(*guard.HTTPConn).SetIdle()
+	case http.StateClosed:
+		s.connections.Done()
+	case http.StateActive, http.StateHijacked:
+	}
 }
 
 // Run serves on l until ctx ends. It then cancels the requests that Drain has not finished, and waits for
@@ -145,11 +152,11 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()
 	h["Cache-Control"], h["X-Content-Type-Options"] = noStore, noSniff
 	conn := r.Context().Value(connKey{}).(*guard.HTTPConn)
+	end, err := s.cfg.Guard.AcceptHTTP(conn, r.Header.Get("Authorization"))
+	defer end()
 	if conn.Draining() {
 		h.Set("Connection", "close")
 	}
-	end, err := s.cfg.Guard.AcceptHTTP(conn, r.Header.Get("Authorization"))
-	defer end()
 	if err != nil {
 		new(operation).problemOf(err).write(w)
 		return

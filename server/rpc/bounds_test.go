@@ -10,7 +10,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -197,10 +196,7 @@ func TestNodeBoundsAreDividedByCaller(t *testing.T) {
 				hold(shop)
 			}
 			refused := n.as(shop)
-			within(t, "the node refuses the call", func() bool {
-				err = tt.hold(t.Context(), refused, 100)
-				return status.Code(err) != codes.Unavailable // On a busy machine, the node may close the connection first.
-			})
+			err = tt.hold(t.Context(), refused, 100)
 			_ = refused.Close()
 			c.expectReached(t, err, "shop", tt.bound)
 			hold(certs.of("bank", tt.role))

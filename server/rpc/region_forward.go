@@ -11,6 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
@@ -79,7 +80,7 @@ func (r *Region) gateNameFor(ctx context.Context, policy string) string {
 	if r.catalog.Lookup(policy) == nil {
 		return name
 	}
-	return name + "/" + policy
+	return string(bound.Owner(name).For(policy))
 }
 
 // serveCall executes one call of a region, and returns its reply.

@@ -23,7 +23,8 @@ func TestGroupByCaller(t *testing.T) {
 	for _, g := range groupByCaller(req, func(index int, _ error) { failed = append(failed, index) }) {
 		names = append(names, g.request.Caller)
 	}
-	if want := []string{"envoy-a", "client:1", "envoy-b", (*incoming.Caller)(nil).GateName()}; !slices.Equal(names, want) {
+	want := []string{"envoy-a", (&incoming.Caller{Address: "client:1"}).GateName(), "envoy-b", (*incoming.Caller)(nil).GateName()}
+	if !slices.Equal(names, want) {
 		t.Errorf("the groups are %q, want %q", names, want)
 	}
 	if !slices.Equal(failed, []int{5}) {

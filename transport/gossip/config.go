@@ -13,6 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/internal/loglimit"
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
+	"github.com/tkcoord/tkcoord/internal/security/preauth"
 )
 
 // Config holds a node's identity and gossip settings. Start from DefaultConfig.
@@ -38,6 +39,8 @@ type Config struct {
 	// Handshakes records the gossip that has a wrong key or is for another cluster. If it is nil,
 	// such gossip is only logged.
 	Handshakes *handshake.Recorder
+	// OpenFiles is the process's limit on open files, or 0 if that is unknown. It bounds the unauthenticated connections.
+	OpenFiles int
 
 	// These fields are the initial values of the node's NodeInfo.
 	RaftAddress, GRPCAddress, HTTPAddress string
@@ -137,7 +140,7 @@ func (g *Gossip) listConfig() (*memberlist.Config, error) {
 			return nil, fmt.Errorf("listen for gossip on %s: %w", g.cfg.Bind, err)
 		}
 	}
-	mc.Transport = limitTransport(mc.Transport, g.cfg.Handshakes)
+	mc.Transport = limitTransport(mc.Transport, preauth.NewPeerLimiter(g.cfg.OpenFiles, g.cfg.Handshakes))
 	return mc, nil
 }
 

@@ -49,8 +49,8 @@ type limitedTransport struct {
 	shutdown          func() error
 }
 
-// limitTransport wraps inner. handshakes may be nil.
-func limitTransport(inner memberlist.Transport, handshakes *handshake.Recorder) *limitedTransport {
+// limitTransport wraps inner, and puts its inbound streams under limiter.
+func limitTransport(inner memberlist.Transport, limiter *preauth.Limiter) *limitedTransport {
 	t := &limitedTransport{
 		Transport: inner, streams: make(chan net.Conn), packets: make(chan *memberlist.Packet),
 		stopping: make(chan struct{}), stopped: make(chan struct{}),
@@ -61,7 +61,7 @@ func limitTransport(inner memberlist.Transport, handshakes *handshake.Recorder) 
 		defer close(t.stopped)
 		return inner.Shutdown()
 	})
-	t.work.Go(func() { t.forwardStreams(preauth.NewLimiter(preauth.PeerSlots, 1, handshakes)) })
+	t.work.Go(func() { t.forwardStreams(limiter) })
 	t.work.Go(t.forwardPackets)
 	return t
 }

@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/internal/testing/memnet"
 )
 
@@ -15,7 +16,7 @@ func TestPacketsAreBounded(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		limited := limitTransport(inner, nil)
+		limited := limitTransport(inner, preauth.NewPeerLimiter(0, nil))
 		defer limited.Shutdown()
 		read := 0
 		for end := time.Now().Add(2 * time.Second); time.Now().Before(end); time.Sleep(time.Second / (10 * packetsPerSecond)) {

@@ -64,6 +64,8 @@ type Config struct {
 
 	// Handshakes records the inbound connections whose handshake fails. If it is nil, they are only logged.
 	Handshakes *handshake.Recorder
+	// OpenFiles is the process's limit on open files, or 0 if that is unknown. It bounds the unauthenticated connections.
+	OpenFiles int
 
 	// OnInboundClosed is called whenever an established connection that a peer opened is closed. It
 	// must not block, and may be nil.

@@ -56,7 +56,7 @@ func NewLayer(c Config) (*Layer, error) {
 	s := &Layer{
 		cfg:        c,
 		addr:       c.Listener.Addr(),
-		limiter:    preauth.NewLimiter(preauth.PeerSlots, 1, c.Handshakes),
+		limiter:    preauth.NewPeerLimiter(c.OpenFiles, c.Handshakes),
 		ready:      make(chan net.Conn),
 		failed:     make(chan error),
 		done:       make(chan struct{}),

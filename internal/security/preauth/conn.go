@@ -102,7 +102,6 @@ func (c *Conn) BeginRequest() (end func()) {
 	c.requests++
 	c.hasRequested = true
 	c.expiry.Stop()
-	l.moveToBack(c, &c.source.served)
 	l.settleAndUnlock(c)
 	c.endTurn() // NB: This must follow the change of hasRequested, which a concurrent Read checks after it has stored its turn.
 	return func() {
@@ -116,6 +115,15 @@ func (c *Conn) BeginRequest() (end func()) {
 		}
 		l.settleAndUnlock(c)
 	}
+}
+
+// OpenRequests returns the number of the requests that have begun and not ended, or 0 if the connection has left its limiter.
+func (c *Conn) OpenRequests() int {
+	if !c.lockIfLimited() {
+		return 0
+	}
+	defer c.limiter.mu.Unlock()
+	return c.requests
 }
 
 // SetRetainedBytes reports that the server still holds only this many of the bytes that it has received. It is for protocols

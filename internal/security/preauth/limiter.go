@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
 )
 
@@ -22,42 +23,64 @@ const (
 	// several slots, would be evicted before the silent connections of many addresses.
 	parts = 64
 
-	// ClientSlots is the bound of the listeners for clients, about a thousand of which can have a TLS handshake in progress.
+	// ClientSlots is the highest bound of the listeners for clients, about a thousand of which can have a TLS handshake in progress.
 	ClientSlots = 4096
 	// PeerSlots is the bound of a listener that only other nodes, probes and monitoring use.
 	PeerSlots = 1024
 )
 
-// gracePeriod is for how long after its first read or its latest request a connection is evicted only if its address
-// has no unserved connection. Without it, a crowd of clients behind one address would displace each other's handshakes.
-const gracePeriod = time.Second
+// For gracePeriod after its first read, a connection is evicted only after the unserved connections of its address, as long as those
+// take at least 1/unservedDivisor of the address's slots. Without the grace, a crowd of clients behind one address would displace each
+// other's handshakes. Without the divisor, a few large connections could keep every new one of their address from being read.
+const (
+	gracePeriod     = time.Second
+	unservedDivisor = 4
+)
+
+// Config configures a Limiter.
+type Config struct {
+	// Slots is usually ClientSlots or PeerSlots.
+	Slots int
+	// Processors is the number of processors that the connections may keep busy for half of the time.
+	Processors int
+	// OpenFiles is the process's limit on open files, or 0 if that is unknown. A low limit lowers the number of connections.
+	OpenFiles int
+	// Recorder gets the connections that are closed for lack of capacity. It may be nil.
+	Recorder *handshake.Recorder
+}
 
 // A Limiter bounds the unauthenticated connections of one or more listeners. It is safe for concurrent use.
 type Limiter struct {
-	limit int // in slots
+	limit          int // in slots
+	maxConnections int
 	// Reads and requests have separate throttles, so that no flood of requests delays a handshake.
 	reads, requests *Throttle
 	recorder        *handshake.Recorder
 
-	mu      sync.Mutex // guards the fields below, the sources, and the marked fields of each Conn
-	slots   int
-	sources map[netip.Prefix]*source
-	largest sourceHeap
+	mu                 sync.Mutex // guards the fields below, the sources, and the marked fields of each Conn
+	slots, connections int
+	sources            map[netip.Prefix]*source
+	largest            sourceHeap
 	// sequence numbers the connections by age, because the clock may not tell them apart.
 	sequence uint64
 }
 
-// NewLimiter returns a limiter with a number of slots, whose connections keep at most a number of processors busy for
-// half of the time. It reports the connections that it closes for lack of capacity to recorder, which may be nil.
-func NewLimiter(slots, processors int, recorder *handshake.Recorder) *Limiter {
+// NewLimiter returns a limiter without connections.
+func NewLimiter(cfg Config) *Limiter {
 	return &Limiter{
-		limit: slots, recorder: recorder, sources: make(map[netip.Prefix]*source),
-		reads: NewThrottle(processors, minReadCost), requests: NewThrottle(processors, minRequestCost),
+		limit: cfg.Slots, maxConnections: capacity.FilesForStrangers(cfg.Slots, cfg.OpenFiles),
+		reads: NewThrottle(cfg.Processors, minReadCost), requests: NewThrottle(cfg.Processors, minRequestCost),
+		recorder: cfg.Recorder, sources: make(map[netip.Prefix]*source),
 	}
 }
 
+// NewPeerLimiter returns a limiter with PeerSlots and one processor. The arguments are those of Config.
+func NewPeerLimiter(openFiles int, recorder *handshake.Recorder) *Limiter {
+	return NewLimiter(Config{Slots: PeerSlots, Processors: 1, OpenFiles: openFiles, Recorder: recorder})
+}
+
 // Admit puts a connection that listener has just accepted under the limiter. It does not block. At the bound it
-// closes other connections, or the new one if all others of its address are within their gracePeriod.
+// closes older connections; see source.pickVictim.
 func (l *Limiter) Admit(listener handshake.Listener, raw net.Conn) *Conn {
 	c := &Conn{Conn: raw, limiter: l, listener: listener, prefix: prefixOf(raw.RemoteAddr().String()), closed: make(chan struct{})}
 	l.mu.Lock()
@@ -67,6 +90,7 @@ func (l *Limiter) Admit(listener handshake.Listener, raw net.Conn) *Conn {
 		l.sources[c.prefix] = s
 	}
 	c.source = s
+	l.connections++
 	l.moveToBack(c, &s.unserved)
 	c.expiry = time.AfterFunc(Timeout, func() { c.Abort(errTimeout) })
 	l.settleAndUnlock(c)
@@ -80,6 +104,15 @@ func prefixOf(hostport string) netip.Prefix {
 	ip := parsed.Addr().Unmap()
 	prefix, _ := ip.Prefix(min(ip.BitLen(), 64)) // The length is valid for the address.
 	return prefix
+}
+
+// NetworkOf returns the IPv4 address or the IPv6 network that counts as one address with the host of hostport.
+func NetworkOf(hostport string) string {
+	prefix := prefixOf(hostport)
+	if prefix.IsSingleIP() {
+		return prefix.Addr().String()
+	}
+	return prefix.String()
 }
 
 // moveToBack makes c the newest connection in one of the lists of its source. The caller must hold l.mu.
@@ -98,7 +131,7 @@ var errEvicted = errors.New("too many unauthenticated connections")
 func (l *Limiter) settleAndUnlock(c *Conn) {
 	l.setSlots(c, 1+c.received/bytesPerSlot+c.requests)
 	var evicted []*Conn
-	for l.slots > l.limit {
+	for l.slots > l.limit || l.connections > l.maxConnections {
 		victim := l.largest[0].pickVictim()
 		l.remove(victim)
 		evicted = append(evicted, victim)
@@ -136,13 +169,15 @@ func (l *Limiter) remove(c *Conn) bool {
 	c.list.Remove(c.place)
 	l.setSlots(c, 0)
 	c.source = nil
+	l.connections--
 	return true
 }
 
 // A source holds the connections of one address. It has at least one.
 type source struct {
 	// unserved has the connections that have sent nothing or wait for their first turn, and served has all
-	// others. Each list is ordered by Conn.sequence.
+	// others. Each list is ordered by Conn.sequence. No request moves a connection, because
+	// old connections could otherwise overtake a handshake.
 	unserved, served list.List
 	slots            int
 	// size is the number of slots, but at least one part.
@@ -158,10 +193,10 @@ func (s *source) oldest() *Conn {
 	return unserved.Value.(*Conn)
 }
 
-// pickVictim returns the oldest connection that is not within its gracePeriod, or else the oldest of all.
+// pickVictim returns the oldest connection, or the oldest unserved one instead of a connection within its gracePeriod.
 func (s *source) pickVictim() *Conn {
 	oldest := s.oldest()
-	if s.unserved.Len() > 0 && time.Since(oldest.since) < gracePeriod {
+	if s.unserved.Len()*unservedDivisor >= s.slots && time.Since(oldest.since) < gracePeriod {
 		return s.unserved.Front().Value.(*Conn)
 	}
 	return oldest

@@ -66,7 +66,7 @@ func TestEviction(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			recorder := handshake.NewRecorder(slog.New(slog.DiscardHandler))
-			l := NewLimiter(3, 1, recorder)
+			l := NewLimiter(Config{Slots: 3, Processors: 1, Recorder: recorder})
 			var peers []peer
 			for _, ip := range c.addresses {
 				peers = append(peers, connect(l, ip))
@@ -88,7 +88,7 @@ func TestEviction(t *testing.T) {
 // A crowd behind one address does not displace the handshakes in progress, until they have taken too long.
 func TestGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := NewLimiter(2, 2, nil)
+		l := NewLimiter(Config{Slots: 2, Processors: 2})
 		peers := []peer{connect(l, "10.0.0.1"), connect(l, "10.0.0.1")}
 		if err := errors.Join(peers[0].receive(1), peers[1].receive(1)); err != nil {
 			t.Fatal(err)
@@ -102,9 +102,38 @@ func TestGracePeriod(t *testing.T) {
 	})
 }
 
+// Neither new nor busy connections that fill the limiter keep a client at their own address from completing its handshake.
+func TestFullAddressAdmitsANewConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const connections = 8
+		l := NewLimiter(Config{Slots: PeerSlots, Processors: 1})
+		var large []peer
+		for range connections {
+			p := connect(l, "10.0.0.1")
+			p.BeginRequest()
+			p.SetRetainedBytes((PeerSlots/connections - 2) * bytesPerSlot)
+			if err := p.receive(1); err != nil {
+				t.Fatal(err)
+			}
+			large = append(large, p)
+		}
+		client := connect(l, "10.0.0.1")
+		if err := client.receive(1); err != nil {
+			t.Fatalf("the new connection: %v", err)
+		}
+		for _, p := range large {
+			p.BeginRequest()
+		}
+		connect(l, "10.0.0.1").SetRetainedBytes(MaxBytes)
+		if client.isClosed() || len(closedOf(large)) == 0 {
+			t.Errorf("the older connections %v are closed, and the new one: %v", closedOf(large), client.isClosed())
+		}
+	})
+}
+
 func TestBytesAndRequestsTakeSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := NewLimiter(PeerSlots, 1, nil)
+		l := NewLimiter(Config{Slots: PeerSlots, Processors: 1})
 		handshaking := connect(l, "10.0.0.1")
 		if err := handshaking.receive(4 * bytesPerSlot); err != nil {
 			t.Fatal(err)
@@ -142,7 +171,7 @@ func TestBytesAndRequestsTakeSlots(t *testing.T) {
 func TestLargeConnectionsAreEvictedBeforeSeveralSmallOnes(t *testing.T) {
 	for _, kib := range []int{7, 15, 30, 100} {
 		synctest.Test(t, func(t *testing.T) {
-			l := NewLimiter(PeerSlots, 1, nil)
+			l := NewLimiter(Config{Slots: PeerSlots, Processors: 1})
 			attack := func(network string, addresses int) {
 				for i := range addresses {
 					p := connect(l, fmt.Sprint(network, i))
@@ -165,7 +194,7 @@ func TestLargeConnectionsAreEvictedBeforeSeveralSmallOnes(t *testing.T) {
 
 func TestBoundsOfOneConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := NewLimiter(ClientSlots, 1, nil)
+		l := NewLimiter(Config{Slots: ClientSlots, Processors: 1})
 		large, probe, watch, caller := connect(l, "10.0.0.1"), connect(l, "10.0.0.1"), connect(l, "10.0.0.1"), connect(l, "10.0.0.1")
 		caller.Authenticate()
 		watch.BeginRequest()
@@ -214,7 +243,7 @@ func shakeHands(l *Limiter, ip string, spent *atomic.Int64) error {
 func TestFloodOfHandshakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const length = 20 * time.Second
-		l, begin := NewLimiter(ClientSlots, 1, nil), time.Now()
+		l, begin := NewLimiter(Config{Slots: ClientSlots, Processors: 1}), time.Now()
 		var flood sync.WaitGroup
 		var spent, completed atomic.Int64
 		for range 500 {
@@ -250,7 +279,7 @@ func TestFloodOfHandshakes(t *testing.T) {
 func TestCostlyTurnsAreChargedToTheirAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const length, attackers = 20 * time.Second, 5
-		l, begin := NewLimiter(ClientSlots, 1, nil), time.Now()
+		l, begin := NewLimiter(Config{Slots: ClientSlots, Processors: 1}), time.Now()
 		var all sync.WaitGroup
 		var crowd atomic.Int64
 		for i := range attackers {
@@ -280,7 +309,7 @@ func TestCostlyTurnsAreChargedToTheirAddress(t *testing.T) {
 
 func TestBlockedTurnEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l, begin := NewLimiter(ClientSlots, 1, nil), time.Now()
+		l, begin := NewLimiter(Config{Slots: ClientSlots, Processors: 1}), time.Now()
 		err := errors.Join(connect(l, "10.0.0.1").receive(1), connect(l, "10.0.0.2").receive(1))
 		if err != nil || time.Since(begin) != maxTurn {
 			t.Errorf("the second turn began after %v: %v", time.Since(begin), err)
@@ -291,7 +320,7 @@ func TestBlockedTurnEnds(t *testing.T) {
 // After the first request, a read holds no turn, and its cost follows from its size.
 func TestBytesAreThrottledAfterFirstRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, begin := connect(NewLimiter(ClientSlots, 1, nil), "10.0.0.1"), time.Now()
+		p, begin := connect(NewLimiter(Config{Slots: ClientSlots, Processors: 1}), "10.0.0.1"), time.Now()
 		const rounds = 32
 		for range rounds {
 			p.BeginRequest()()
@@ -307,7 +336,7 @@ func TestBytesAreThrottledAfterFirstRequest(t *testing.T) {
 
 func TestRequestsAreThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, served := connect(NewLimiter(ClientSlots, 1, nil), "10.0.0.1"), 0
+		p, served := connect(NewLimiter(Config{Slots: ClientSlots, Processors: 1}), "10.0.0.1"), 0
 		for begin := time.Now(); time.Since(begin) < time.Second && served < 10_000; served++ {
 			if err := p.WaitToServe(); err != nil {
 				t.Fatal(err)

@@ -44,7 +44,7 @@ var mayImport = map[string]string{
 	"internal/security/ca":        "internal/security/access internal/security/pki",
 	"internal/security/handshake": "internal/security/pki",
 	"internal/security/pki":       "internal/security/secretfile",
-	"internal/security/preauth":   "internal/deadline internal/security/handshake",
+	"internal/security/preauth":   "internal/capacity internal/deadline internal/security/handshake",
 
 	// The deterministic core.
 	"escrow":          "clock",
@@ -96,7 +96,7 @@ var mayImport = map[string]string{
 
 	// The steps that all front ends share.
 	"server/guard": domainAndAPI + " " + callBasics + " internal/capacity internal/security/handshake " +
-		"internal/security/pki internal/security/preauth server/internal/rpclimit",
+		"internal/deadline internal/security/pki internal/security/preauth server/internal/rpclimit",
 	"server/service": domainAndAPI + " " + callBasics + " server/route server/journal server/monitor " +
 		"internal/capacity internal/health internal/security/pki",
 	"server/decide":   domain + " api/reason api/tkcoordv1 fsm transport server/admission internal/linger",

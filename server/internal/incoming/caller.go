@@ -58,10 +58,10 @@ func (c *Caller) Owner() bound.Owner {
 }
 
 // GateName returns the name under which c takes turns in the gate. c is nil for a node's own calls.
-// Callers without authentication are told apart by their connection's address.
+// Callers without authentication are told apart by their connection's address, as members of one owner.
 func (c *Caller) GateName() string {
 	if c != nil && c.Via == "" {
-		return c.Address
+		return string(c.Owner().Member(c.Address))
 	}
 	return string(c.Owner())
 }

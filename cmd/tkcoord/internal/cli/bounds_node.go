@@ -25,9 +25,12 @@ type nodeBound struct {
 	usage   string
 }
 
+// connectionBytes is about the memory of an idle connection with TLS.
+const connectionBytes = 48 << 10
+
 func (o *nodeBoundOptions) list() []nodeBound {
 	return []nodeBound{
-		{"connections", &o.Connections, 48 << 10, 3, "maximum number of connections of clients"},
+		{"connections", &o.Connections, connectionBytes, 3, "maximum number of connections of clients, excluding operators and nodes"},
 		{"streams", &o.Streams, 16 << 10, 1, "maximum number of open streams of clients"},
 		{"monitor_streams", &o.MonitorStreams, 0, 0, "maximum number of streams that watch denials"},
 		{"waiters", &o.Waiters, 16 << 10, 2, "maximum number of calls that wait for a turn, a permit, a recall or an audit record"},
@@ -61,12 +64,32 @@ const minBoundBytes = 32 << 20
 
 // fitDefaults lowers the limits that flags has not set, for a node with the given bytes of memory, which are 0 if they are unknown.
 func (o *nodeBoundOptions) fitDefaults(flags *pflag.FlagSet, available int64) {
+	if available > 0 {
+		bytes := max(minBoundBytes, capacity.MemoryForStrangers(available))
+		o.StrangerSlots = int(min(int64(o.StrangerSlots), bytes/connectionBytes))
+	}
 	for _, b := range o.list() {
 		if available > 0 && b.unitBytes > 0 && !flags.Changed(flagName(b.name)) {
 			bytes := max(minBoundBytes, capacity.MemoryForClients(available)*b.eighths/8)
 			*b.limit = int(min(int64(*b.limit), bytes/b.unitBytes))
 		}
 	}
+}
+
+// fitToOpenFiles lowers the default limit on connections, for a process that may have the given number of files open, which is 0 if it is
+// unknown. It returns an error if flags allow more connections than the process has files for.
+func (o *nodeBoundOptions) fitToOpenFiles(flags *pflag.FlagSet, openFiles int) error {
+	o.OpenFiles = openFiles
+	most := capacity.FilesForClients(openFiles)
+	if openFiles == 0 || o.Connections <= most {
+		return nil
+	}
+	if flags.Changed("max-connections") {
+		return fmt.Errorf("--max-connections: got %d, but the limit of %d open files allows at most %d: "+
+			"raise that limit, with ulimit -n or LimitNOFILE", o.Connections, openFiles, most)
+	}
+	o.Connections = most
+	return nil
 }
 
 // minLimit is the smallest limit of a bound at which one caller leaves a unit for the others.

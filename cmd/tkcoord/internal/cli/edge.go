@@ -120,7 +120,8 @@ func (a *cli) configureEdge(cmd *cobra.Command, o *edgeOptions) (server.EdgeConf
 		return os.Getenv(name)
 	}
 	settingsErr := resolveSettings(flags, "", getenv)
-	if err := errors.Join(secretErr, settingsErr, checkEdgeEnv(flags), o.validate()); err != nil {
+	filesErr := o.bounds.fitToOpenFiles(flags, maxOpenFiles())
+	if err := errors.Join(secretErr, settingsErr, checkEdgeEnv(flags), o.validate(), filesErr); err != nil {
 		return cfg, usageError{err}
 	}
 	c, err := a.connect(cmd)

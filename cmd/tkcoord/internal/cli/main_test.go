@@ -123,7 +123,7 @@ func (o *output) String() string {
 }
 
 var listening = regexp.MustCompile(`(?m)^listening node=\S+ grpc=(\S+)(?: raft=(\S+) gossip=(\S+))? http=(\S+)` +
-	`(?: envoy=(\S+))?(?: api=\S+)?$`)
+	`(?: envoy=(\S+))?(?: api=(\S+))?$`)
 
 // start starts the process, on its previous addresses if it has run before, and waits until it
 // listens.
@@ -142,7 +142,7 @@ func (c *child) start() {
 		time.Sleep(100 * time.Millisecond)
 	}
 	m := listening.FindStringSubmatch(c.out.String())
-	c.at = map[string]string{"grpc": m[1], "raft": m[2], "gossip": m[3], "http": m[4], "envoy": m[5]}
+	c.at = map[string]string{"grpc": m[1], "raft": m[2], "gossip": m[3], "http": m[4], "envoy": m[5], "api": m[6]}
 }
 
 func (c *child) gone() bool {

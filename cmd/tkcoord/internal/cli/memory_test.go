@@ -58,7 +58,30 @@ func TestDefaultBoundsFitASmallNode(t *testing.T) {
 			total += int64(*b.limit) * b.unitBytes
 		}
 	}
+	if got := int64(o.bounds.StrangerSlots) * connectionBytes; got == 0 || got > available/16 {
+		t.Errorf("unauthenticated connections may take %d bytes", got)
+	}
 	if total > available/3 || total < available/5 || o.bounds.Streams != 40_000 {
 		t.Errorf("the limits are %+v, and allow %d bytes, want nearly a third of the memory and the given streams", o.bounds.Limits, total)
+	}
+}
+
+func TestConnectionsFitTheOpenFiles(t *testing.T) {
+	for _, tt := range []struct {
+		args            []string
+		openFiles, want int
+	}{
+		{nil, 0, 50_000}, {nil, 1 << 20, 50_000}, {nil, 1024, 512},
+		{[]string{"--max-connections=55000"}, 65_536, 55_000}, {[]string{"--max-connections=60000"}, 65_536, 0},
+	} {
+		o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
+		o.register(flags)
+		if err := flags.Parse(tt.args); err != nil {
+			t.Fatal(err)
+		}
+		err := o.bounds.fitToOpenFiles(flags, tt.openFiles)
+		if wantsError := tt.want == 0; (err != nil) != wantsError || (err == nil && o.bounds.Connections != tt.want) {
+			t.Errorf("%v with %d files: got %d connections and %v, want %d", tt.args, tt.openFiles, o.bounds.Connections, err, tt.want)
+		}
 	}
 }

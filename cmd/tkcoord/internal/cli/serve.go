@@ -387,7 +387,8 @@ func (o *serveOptions) resolve(flags *pflag.FlagSet, file string, getenv func(st
 	err = errors.Join(err, secretErr, o.resolveStandalone(flags))
 	err = errors.Join(err, o.validate())
 	o.resolveMemory(flags, systemMemorySources())
-	return err
+	o.tuning.OpenFiles = maxOpenFiles()
+	return errors.Join(err, o.bounds.fitToOpenFiles(flags, o.tuning.OpenFiles))
 }
 
 // resolveMemory lowers --memory to what the process can get, and fits the defaults of the node's bounds to the result.
