@@ -145,7 +145,7 @@ func (e *Edge) openFrontEnds() (err error) {
 	if e.listeners.envoy != nil {
 		e.envoy, err = envoy.NewServer(envoy.Config{
 			Credentials: g.Credentials(handshake.Envoy), Authorize: g.Authorize,
-			Gate: g.Gate(), GateName: g.GateName, Tap: g.Tap, Registrar: g.Registrar,
+			Gate: g.Gate(), GateName: g.GateName, Tap: g.Tap, Registrar: g.Registrar, CountResponse: g.CountResponse,
 			HasRules: c.HasPolicies, IsReady: func() bool { return e.CheckReady() == nil }, Policies: c.Catalog().Policies,
 			Clock: c.Now, Decide: backend.decide, Upstream: backend, Meter: e.metrics.meter(), Log: e.cfg.Log,
 		})

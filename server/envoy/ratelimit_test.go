@@ -78,10 +78,11 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	gateName := func(context.Context) string { return "envoy" }
 	n.Server, err = NewServer(Config{
 		Gate: gate, GateName: gateName, Tap: func(c admission.Classifier) tap.ServerInHandle { return gate.Tap(c, gateName) },
-		Registrar: func(s *grpc.Server) grpc.ServiceRegistrar { return s },
-		HasRules:  func() bool { return !n.behind.Load() },
-		IsReady:   func() bool { return true },
-		Policies:  c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
+		Registrar:     func(s *grpc.Server) grpc.ServiceRegistrar { return s },
+		CountResponse: func(_ context.Context, res any) any { return res },
+		HasRules:      func() bool { return !n.behind.Load() },
+		IsReady:       func() bool { return true },
+		Policies:      c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
 		Decide: node.Decide, Refund: c.Refund,
 	})
 	if err != nil {

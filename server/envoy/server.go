@@ -53,6 +53,8 @@ type Config struct {
 	GateName func(context.Context) string
 	// Tap returns the handle that sees each call as soon as its headers have arrived.
 	Tap func(admission.Classifier) tap.ServerInHandle
+	// CountResponse returns what a handler returns in place of its response, so that the response counts against its caller.
+	CountResponse func(ctx context.Context, res any) any
 	// Registrar returns the registrar that bounds the calls of the health service.
 	Registrar func(*grpc.Server) grpc.ServiceRegistrar
 
@@ -197,8 +199,9 @@ func (s *Server) handleCall(ctx context.Context, read func(any) error, authorize
 		s.undecidedLog.Do(func() {
 			s.cfg.Log.Warn("cannot decide Envoy requests; Envoy applies its failure_mode_deny setting", "err", err)
 		})
+		return nil, err
 	}
-	return res, err
+	return s.cfg.CountResponse(ctx, res), nil
 }
 
 // Run serves connections from l until ctx ends or Drain is called, and then closes l. If l is nil, Run serves only

@@ -19,7 +19,8 @@
 //  4. forwarded.go has the rules for the calls that followers and regions forward.
 //  5. handshake.go, connection.go, preauth.go, account.go and revoked.go manage connections, and pools.go has the bounds.
 //     incomplete.go, preauth_http2.go, idle_http2.go, goaway.go and frames.go follow the frames of HTTP/2, because gRPC
-//     does not expose what they need.
+//     does not expose what they need. unsent.go bounds the responses that clients do not take, and
+//     stream_bounds.go the messages of streams.
 //
 // This package is not a stable API.
 package guard

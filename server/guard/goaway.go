@@ -17,6 +17,8 @@ type drainableConn struct {
 	net.Conn
 	// incomplete follows the frames in the other direction. It may be nil.
 	incomplete *incompleteRequests
+	// unsent is closed with the connection. It may be nil.
+	unsent *unsentResponses
 
 	// mu serializes writes and guards the fields below.
 	mu sync.Mutex
@@ -48,6 +50,9 @@ func (c *drainableConn) Read(p []byte) (int, error) {
 func (c *drainableConn) Close() error {
 	if c.incomplete != nil {
 		c.incomplete.close()
+	}
+	if c.unsent != nil {
+		c.unsent.close()
 	}
 	return c.Conn.Close()
 }
@@ -89,13 +94,13 @@ func (c *drainableConn) advance(p []byte) {
 	for len(p) > 0 {
 		f, rest, _ := c.written.scan(p)
 		p = rest
+		if f.endsStream() && c.incomplete != nil {
+			c.incomplete.reset(f.stream)
+		}
 		if !f.first {
 			continue
 		}
 		c.mayFollow = !f.hasHeaders() || f.flags&flagEndHeaders != 0
 		c.sent = c.sent || f.kind == frameGoAway
-		if f.kind == frameResetStream && c.incomplete != nil {
-			c.incomplete.reset(f.stream)
-		}
 	}
 }

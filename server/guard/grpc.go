@@ -67,7 +67,11 @@ func (s *GRPCServer) RegisterService(desc *grpc.ServiceDesc, service any) {
 		method := "/" + desc.ServiceName + "/" + m.StreamName
 		limit := decodeLimit(method, !m.ClientStreams)
 		guarded.Streams[i].Handler = func(service any, stream grpc.ServerStream) error {
-			return s.guard.guardStream(boundedStream{stream, limit}, method, func(stream grpc.ServerStream) error {
+			bounded, err := newBoundedStream(stream, limit, m.ClientStreams)
+			if err != nil {
+				return err
+			}
+			return s.guard.guardStream(bounded, method, func(stream grpc.ServerStream) error {
 				return m.Handler(service, stream)
 			})
 		}
@@ -89,7 +93,11 @@ func (s *GRPCServer) guardUnary(m *registeredMethod) grpc.MethodHandler {
 		if isPublic && isOfStranger(ctx) {
 			return s.serveUnary(ctx, &forStrangers, confined, receive)
 		}
-		return s.serveUnary(ctx, m, confined, receive)
+		res, err = s.serveUnary(ctx, m, confined, receive)
+		if err != nil {
+			return nil, err
+		}
+		return s.guard.CountResponse(ctx, res), nil
 	}
 }
 
@@ -110,15 +118,4 @@ func (s *GRPCServer) AuthorizeUpload(ctx context.Context, method string) (_ cont
 	}
 	m := s.unary[method]
 	return ctx, func(encoded []byte) (any, error) { return s.serveUnary(ctx, &m, confined, rpclimit.Encoded(encoded)) }, nil
-}
-
-// A boundedStream applies a limit to each message that it receives.
-type boundedStream struct {
-	grpc.ServerStream
-	limit rpclimit.Limit
-}
-
-// RecvMsg implements grpc.ServerStream.
-func (s boundedStream) RecvMsg(m any) error {
-	return rpclimit.Receive(s.ServerStream.RecvMsg, m, s.limit)
 }

@@ -84,6 +84,9 @@ type connInfo struct {
 	reconnector *reconnector
 	// account is nil only in the zero value.
 	account *account
+	// incomplete and unsent are nil unless the connection serves gRPC.
+	incomplete *incompleteRequests
+	unsent     *unsentResponses
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
@@ -91,22 +94,25 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 	// NB: The listener must not wrap the connection, because gRPC sets TCP_USER_TIMEOUT only on a *net.TCPConn.
 	g := k.guard
 	a := g.newAccount(k.listener, raw, k.open)
+	unsent := &unsentResponses{guard: g, account: a}
+	incomplete := newIncompleteRequests(a.isStranger, func(n int) error { return g.gate.IncompleteAccount(a.caller.Load().GateName())(n) })
+	incomplete.countsUnread = unsent.isCounted
 	watch := func(conn net.Conn, paced *admission.Conn) net.Conn {
 		conn = newStrangerHTTP2Conn(conn, a.limited)
 		if a.servesAnonymous {
 			conn = newIdleHTTP2Conn(conn, a)
 		}
-		c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(a.isStranger, func(n int) error {
-			return g.gate.IncompleteAccount(a.caller.Load().GateName())(n)
-		})}
+		c := &drainableConn{Conn: conn, incomplete: incomplete, unsent: unsent}
 		paced.Drain = c.goAway
 		return c
 	}
 	conn, info, err := g.handshake(k.listener, a, g.gate.NewConn(a.limited), k.TransportCredentials.ServerHandshake, watch)
 	if err != nil {
 		_ = a.limited.Close() // gRPC closes only raw.
+		return nil, nil, err
 	}
-	return conn, info, err
+	info.incomplete, info.unsent = incomplete, unsent
+	return conn, info, nil
 }
 
 // newAccount puts a connection that a listener has just accepted under g.strangers. isOpen is identifyingCredentials.open.
@@ -116,20 +122,20 @@ func (g *Guard) newAccount(listener handshake.Listener, raw net.Conn, isOpen boo
 
 // handshake secures a new connection. If the client has a certificate, handshake identifies it and charges the connection to it.
 // paced wraps a.limited. secure performs the TLS handshake, if any. watch wraps the secured connection for its
-// protocol, and must set paced.Drain. The returned AuthInfo is a connInfo unless there is an error.
+// protocol, and must set paced.Drain.
 func (g *Guard) handshake(
 	listener handshake.Listener,
 	a *account,
 	paced *admission.Conn,
 	secure secureFunc,
 	watch func(conn net.Conn, paced *admission.Conn) net.Conn,
-) (net.Conn, credentials.AuthInfo, error) {
+) (net.Conn, connInfo, error) {
 	caller := &incoming.Caller{Address: paced.RemoteAddr().String()}
 	watched := g.handshakes.Watch(listener, paced)
 	conn, info, err := g.secureConn(watched, secure)
 	if err != nil {
 		watched.Fail(err)
-		return conn, info, err
+		return nil, connInfo{}, err
 	}
 	conn = accountedConn{g.handshakes.ExpectHTTP(listener, conn), a}
 	id := connInfo{AuthInfo: info, caller: caller, account: a, reconnector: &reconnector{conn: paced, opened: time.Now()}}
@@ -148,7 +154,7 @@ func (g *Guard) handshake(
 	if err != nil {
 		err = fmt.Errorf("certificate of %s: %w", caller.Name, err)
 		watched.Fail(err)
-		return nil, nil, errors.Join(err, conn.Close())
+		return nil, connInfo{}, errors.Join(err, conn.Close())
 	}
 	conn = watch(conn, paced)
 	_ = g.authenticate(&arrival{conn: id}, "") // Each call tries again, and reports a refusal.

@@ -54,7 +54,7 @@ func (g *Guard) NewHTTPConn(raw net.Conn) *HTTPConn {
 	c.handshake = sync.OnceValues(func() (net.Conn, error) {
 		conn, info, err := g.handshake(handshake.API, a, paced, g.secureHTTP,
 			func(conn net.Conn, _ *admission.Conn) net.Conn { return conn })
-		c.info, _ = info.(connInfo)
+		c.info = info
 		return conn, err
 	})
 	return c

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 )
 
 func testFrame(kind, flags byte, id uint32, payload []byte) []byte {
@@ -59,5 +61,23 @@ func TestIncompleteRequests(t *testing.T) {
 	r := newIncompleteRequests(func() bool { return false }, func(int) error { return full })
 	if err := r.advance(append(make([]byte, clientPrefaceLen), begun(1)...)); !errors.Is(err, full) {
 		t.Errorf("advance = %v, want the error of charge", err)
+	}
+}
+
+// A connection with too many unread messages is read again once a handler has caught up, and fails if none does.
+func TestUnreadMessagesPauseTheirConnection(t *testing.T) {
+	for _, catchesUp := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newIncompleteRequests(func() bool { return false }, func(int) error { return errors.New("full") })
+			r.countsUnread = func() bool { return true }
+			if catchesUp {
+				time.AfterFunc(maxUnreadWait/2, func() { r.noteRead(chargeUnit) })
+			}
+			err := r.advance(slices.Concat(make([]byte, clientPrefaceLen), testFrame(frameHeaders, flagEndHeaders, 1, nil),
+				testFrame(frameData, 0, 1, slices.Concat(testMessage(0), testMessage(chargeUnit)))))
+			if (err == nil) != catchesUp {
+				t.Errorf("advance = %v, and a handler has caught up: %v", err, catchesUp)
+			}
+		})
 	}
 }

@@ -29,7 +29,8 @@ type Limits struct {
 	// Scans bounds the calls that scan the state or wait to do so, such as previews and lists of keys. The previews of
 	// operators do not count. It must stay far below the 4096 calls that a follower can forward to the leader at a time.
 	Scans int
-	// RequestBytes bounds the memory of the calls that are arriving, waiting for admission or in progress.
+	// RequestBytes bounds the memory of the calls that are arriving, waiting for admission or in progress, and of their unsent
+	// responses.
 	RequestBytes int
 
 	// StrangerSlots bounds the memory of the connections that have not authenticated; see preauth.Config.Slots.

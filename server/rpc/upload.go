@@ -13,8 +13,10 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/methods"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
 // uploadService serves tkcoord.v1.Upload. gRPC has one limit for the messages of all methods, and raising
@@ -53,12 +55,13 @@ func (u uploadService) CallInChunks(stream uploadStream) error {
 	if err := wire.CheckUploadSize(int(first.Size)); err != nil {
 		return err
 	}
-	if incoming.CallerOf(ctx).Role == access.Reader { // An upload that waits keeps its first chunk.
-		release, err := incoming.Occupy(ctx, u.server.guard.Pools().Scans)
-		if err != nil {
-			return err
+	if caller := incoming.CallerOf(ctx); caller.Role == access.Reader || caller.Role == access.Gateway {
+		// An upload that waits keeps its first chunk.
+		charge := u.server.guard.Gate().IncompleteAccount(caller.GateName())
+		if err := charge(guard.StalledStreamBytes); err != nil {
+			return rpcerr.Exhausted(err)
 		}
-		defer release()
+		defer charge(-guard.StalledStreamBytes) //nolint:errcheck // Releasing cannot fail.
 	}
 	active := u.active[incoming.CallerOf(ctx).Role]
 	select {

@@ -3,7 +3,8 @@
 // gRPC's own limit applies to the encoded size of a message, which says little about its decoded
 // size: an empty element of a repeated field takes two bytes on the wire and a hundred or more in
 // memory. This package scans the encoded message with the help of its descriptor, and rejects the
-// message before anything is allocated for it. It also bounds headers and decompression.
+// message before anything is allocated for it. It also bounds headers and decompression, and lets
+// a server count the responses that gRPC has not written yet.
 package rpclimit
 
 import (
