@@ -100,8 +100,11 @@ func (e *boundEngine) roomOutsidePaidReserve(policy string, use purpose) int {
 
 // roomInCommonPart returns how much of the common part an owner that holds the given bytes of it may still take for a purpose.
 func (e *boundEngine) roomInCommonPart(held int, use purpose) int {
-	used := e.footprints.excess + e.excessOfDefinitions() - e.footprints.paid.used
-	return policyFactor.Room(held, e.percent(partsByPurpose[use].common)-used)
+	return policyFactor.Room(held, e.percent(partsByPurpose[use].common)-e.usedOfCommonPart())
+}
+
+func (e *boundEngine) usedOfCommonPart() int {
+	return e.footprints.excess + e.excessOfDefinitions() - e.footprints.paid.used
 }
 
 // checkRoomOfPolicy returns an error that wraps ErrExhausted unless the named policy may take the given bytes, which may be
@@ -129,10 +132,16 @@ func (e *boundEngine) excessOfDefinitions() int {
 }
 
 // checkRoomForDefinitions returns an error that wraps ErrExhausted unless the definitions of the policies may grow by the given
-// bytes, which may be negative. It may run concurrently with itself.
-func (e *boundEngine) checkRoomForDefinitions(bytes int) error {
+// bytes, which may be negative. isConfined is Policies.IsConfined. It may run concurrently with itself.
+func (e *boundEngine) checkRoomForDefinitions(bytes int, isConfined bool) error {
 	held := e.footprints.definitions
-	if bytes <= max(0, e.guaranteedForDefinitions()-held)+e.roomInCommonPart(e.excessOfDefinitions(), forOperator) {
+	room := max(0, e.guaranteedForDefinitions()-held) + e.roomInCommonPart(e.excessOfDefinitions(), forOperator)
+	if !isConfined {
+		// Confined callers may have taken all other room. Nothing else goes beyond the common part, so an operator still has this.
+		kept := e.percent(definitionsPercent)
+		room = max(room, min(kept, e.percent(commonPercent)+kept-e.usedOfCommonPart()))
+	}
+	if bytes <= room {
 		return nil
 	}
 	return fmt.Errorf("put: there is no room for %d more bytes of definitions: %w", bytes, e.newRefusal(definitionsOwner, held))

@@ -20,7 +20,7 @@ type StateUsage struct {
 	LeastMaxBytes int
 	// PaidReserve is the size of the reserve for plans and payments, and PaidUsed is how much of it is used.
 	PaidReserve, PaidUsed int
-	// Crowded lists up to listedUsers policies that may deny a key because of other keys.
+	// Crowded lists up to listedCrowded policies that may deny a key because of other keys.
 	Crowded []CrowdedPolicy
 	// PolicyGuaranteed is what each policy may take for new keys, whatever the others have.
 	PolicyGuaranteed int
@@ -112,6 +112,8 @@ const (
 	CrowdedByStateSize
 	// CrowdedBySketch means that the policy has room again, and that new keys still start from the estimates of its sketch.
 	CrowdedBySketch
+	// CrowdedEarlier means that the policy has room again, and that the counts of some keys are still too high.
+	CrowdedEarlier
 )
 
 // Problem describes c in words that follow the name of the policy.
@@ -120,6 +122,7 @@ func (c Crowding) Problem() string {
 		CrowdedByMaxKeys:   "has reached its maxKeys",
 		CrowdedByStateSize: "has no more room in the maximum state size",
 		CrowdedBySketch:    "had no room for some keys, and new keys still start from the estimate of their usage",
+		CrowdedEarlier:     "had no room for some exact counts, and some keys still lack a part of their limit",
 	}[c]
 }
 
@@ -129,6 +132,7 @@ func (c Crowding) Advice() string {
 		CrowdedByMaxKeys:   "raise or remove the policy's maxKeys",
 		CrowdedByStateSize: "give the nodes more memory, and then raise the maximum state size with tkcoord operator bounds set",
 		CrowdedBySketch:    "wait for the end of the policy's period, or drop the estimates with tkcoord policy release-assumed",
+		CrowdedEarlier:     "wait, because the counts correct themselves, or reset a denied key with tkcoord key reset",
 	}[c]
 }
 
@@ -138,10 +142,13 @@ type CrowdedPolicy struct {
 	Crowding
 }
 
+// listedCrowded bounds StateUsage.Crowded.
+const listedCrowded = 32
+
 // crowdedPolicies returns StateUsage.Crowded.
 func (m *Machine) crowdedPolicies() (all []CrowdedPolicy) {
 	for name, p := range cow.Sorted(m.policies) {
-		if c := m.crowdingOf(p); c != 0 && len(all) < listedUsers {
+		if c := m.crowdingOf(p); c != 0 && len(all) < listedCrowded {
 			all = append(all, CrowdedPolicy{name, c})
 		}
 	}
@@ -151,14 +158,24 @@ func (m *Machine) crowdedPolicies() (all []CrowdedPolicy) {
 // crowdingOf returns why p may deny a key because of other keys. It returns 0 for a policy that is exactly as large as it may be, and
 // has never turned a key away. It may run concurrently with itself.
 func (m *Machine) crowdingOf(p *policyState) Crowding {
-	hasSketch := m.sketches.bytes(p.sketchID()) > 0
-	if !p.isLive() || (!hasSketch && p.Counters.overflowDenied == 0) {
+	mayDeny := m.sketches.bytes(p.sketchID()) > 0 || m.now < p.crowdedUntil
+	switch {
+	case !p.isLive():
 		return 0
+	case mayDeny:
+		return m.causeOfCrowding(p)
+	case p.Counters.overflowDenied > 0:
+		return m.shortageOf(p)
 	}
-	if c := m.shortageOf(p); c != 0 || !hasSketch {
-		return c
+	return 0
+}
+
+// causeOfCrowding returns the Crowding of a policy that is known to deny keys because of other keys.
+func (m *Machine) causeOfCrowding(p *policyState) Crowding {
+	if m.sketches.bytes(p.sketchID()) > 0 {
+		return cmp.Or(m.shortageOf(p), CrowdedBySketch)
 	}
-	return CrowdedBySketch
+	return cmp.Or(m.shortageOf(p), CrowdedEarlier)
 }
 
 // shortageOf returns which bound leaves p no room for a new key of the greatest length, or 0.

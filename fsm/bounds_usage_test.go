@@ -1,9 +1,12 @@
 package fsm
 
 import (
+	"errors"
+	"fmt"
 	"slices"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
@@ -86,13 +89,20 @@ func TestBusyKeyIsNotBlockedForAnExpiredEstimate(t *testing.T) {
 				j.sweepAll()
 				j.restart()
 			}
+			if crowded := j.m.StateUsage().Crowded; crowded != nil {
+				t.Errorf("before any denial, the crowded policies are %+v", crowded)
+			}
 			for key, want := range map[string]int{"busy": estimate, "paused": 0} {
 				allowed, denied := 0, 0
 				for got := check(key, 1); got != strategy.ReasonBlocked && denied <= limit; got = check(key, 1) {
 					if got == strategy.ReasonNone {
 						allowed++
-					} else {
-						denied++
+						continue
+					}
+					denied++
+					crowded := j.m.StateUsage().Crowded
+					if got != strategy.ReasonTooManyKeys || !slices.Equal(crowded, []CrowdedPolicy{{"login", CrowdedEarlier}}) {
+						t.Errorf("%s is denied with %v, and the crowded policies are %+v", key, got, crowded)
 					}
 				}
 				if allowed != limit-want || denied != want {
@@ -100,6 +110,107 @@ func TestBusyKeyIsNotBlockedForAnExpiredEstimate(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// In a full policy, the entries of a sliding window are merged, and expire later than they should. That must not block their key.
+func TestMergedEntriesBeginNoBlock(t *testing.T) {
+	const limit, interval = 40, oneHour/40 + 1000
+	j := (&flood{policy: "strategy: slidingWindowLog, limit: 40, period: 1h, blockFor: 2h"}).start(t, 1<<20, "p")
+	check := func() strategy.Reason { return j.must(NewCheck("p", 1, "steady")).Decisions[0].Reason }
+	check()
+	floodNamed("pauses").run(j, "p", 14, 50)
+	j.must(SetBounds{1 << 18})
+	reasons := make(map[strategy.Reason]int)
+	for i := range 3 * limit {
+		if i == limit {
+			j.must(SetBounds{64 << 20}) // The policy has room for a block again.
+			j.restart()
+		}
+		j.now += interval
+		got := check()
+		reasons[got]++
+		if got != strategy.ReasonNone && len(j.m.StateUsage().Crowded) == 0 {
+			t.Fatalf("request %d is denied with %v, and no policy is crowded", i, got)
+		}
+	}
+	if reasons[strategy.ReasonTooManyKeys] == 0 || len(reasons) != 2 || len(j.m.StateUsage().Crowded) > 0 {
+		t.Errorf("a key within its limit gets %v, and in the end the state is %+v", reasons, j.m.StateUsage())
+	}
+}
+
+// A customer with a plan is counted exactly in the further windows too, once the usage from before the plan has ended.
+func TestWindowsOfACustomerIgnoreTheSketch(t *testing.T) {
+	for _, window := range []string{"limit: 2, period: 1h", "strategy: gcra, limit: 2, period: 1h"} {
+		j := (&flood{policy: "limit: 100000, period: 100d, maxKeys: 1, plans: {pro: {limit: 200000}}, windows: {w: {" + window + "}}"}).
+			start(t, 4<<20, "shop")
+		allowed := func(key string) (n int) {
+			for range 3 {
+				if j.must(NewCheck("shop", 1, key)).Decisions[0].Allowed {
+					n++
+				}
+			}
+			return n
+		}
+		fillSketch := func() {
+			for i := range 20_000 {
+				j.must(NewCheck("shop", 2, floodKey(i, 12)))
+			}
+		}
+		allowed("known")
+		j.must(planOf("shop", "early", 0))
+		before := allowed("late")
+		j.must(planOf("shop", "late", 0))
+		if after := allowed("late"); before != 2 || after != 0 {
+			t.Errorf("%s: a key gets %d requests in the sketch, and %d more with its plan", window, before, after)
+		}
+		j.now += 2 * oneHour
+		j.sweepAll()
+		j.restart()
+		fillSketch()
+		if got := []int{allowed("early"), allowed("late"), allowed("free")}; !slices.Equal(got, []int{2, 2, 0}) {
+			t.Errorf("%s: two customers and a new key get %v requests", window, got)
+		}
+	}
+}
+
+// Neither the definitions of a gateway nor a flood of keys keep an operator from adding a policy.
+func TestOperatorHasRoomForAPolicy(t *testing.T) {
+	j := (&flood{policy: monthlyPlans}).start(t, 2<<20, "a", "b", "c")
+	put := func(name string, isConfined bool) error {
+		return j.apply(Policies{Put: policiesOfFile(t, "  "+name+": {limit: 1, period: 1m}"), IsConfined: isConfined}).Results[0].Err
+	}
+	added := 0
+	for put(fmt.Sprint("relayed-", added), true) == nil {
+		added++
+	}
+	for _, name := range []string{"a", "b", "c"} {
+		fillPolicy(j, name)
+	}
+	if err := put("own", false); err != nil {
+		t.Errorf("after %d policies of a gateway: %v", added, err)
+	}
+	for i := 0; put(fmt.Sprint("own-", i), false) == nil; i++ {
+		if i > 50 {
+			t.Fatal("the policies of an operator are not bounded")
+		}
+	}
+}
+
+func TestConfinedCallerLeavesSomePoliciesToOperators(t *testing.T) {
+	j := newJournal(t, DefaultSettings())
+	var all []policy.Policy
+	for i := range policy.MaxPolicies - policiesKeptForOperators + 2 {
+		all = append(all, fixed(fmt.Sprint("p", i), 1, 1000))
+	}
+	last := len(all) - 2
+	for put := range slices.Chunk(all[:last], maxPolicyBatch) {
+		j.must(Policies{Put: put, IsConfined: true})
+	}
+	j.must(Policies{Put: all[last : last+1]})
+	j.must(Policies{Put: all[:1], IsConfined: true})
+	if err := j.m.CheckPolicyChange(Policies{Put: all[last+1:], IsConfined: true}); !errors.Is(err, ErrExhausted) {
+		t.Errorf("a further policy of a confined caller: %v", err)
 	}
 }
 

@@ -17,8 +17,6 @@ func (c *charging) hasExceededLimit(x *part) bool {
 		return false
 	case x.Reason != strategy.ReasonLimit, x.cost == 0, x.ownLimit > 0, x.room == overflows:
 		return false
-	case x.withheld > 0: // The key might have had room without the estimate from which it has started.
-		return false
 	case x.isShadow && !p.Shadow: // The block would deny the requests for which the policy is enforced.
 		return false
 	case p.hasLedgers:

@@ -37,10 +37,10 @@ type storedKeyRecord struct {
 	events *keyEvents
 	// sketchedUntil is when the usage ends that the policy's sketch estimated for the key when it got its
 	// record, or 0. A key with a record is never counted in the sketch, so from then on the sketch holds
-	// only the usage of other keys.
-	sketchedUntil clock.Millis
-	policy        uint32 // policyState.recordsID
-	version       versionStamp
+	// only the usage of other keys. windowsSketchedUntil is the latest such time of the policy's further windows.
+	sketchedUntil, windowsSketchedUntil epochMinutes
+	policy                              uint32 // policyState.recordsID
+	version                             versionStamp
 }
 
 // packKeyRecord returns the stored form of r.
@@ -110,7 +110,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	name: "key record", record: recordKeyRecord, shards: budgetShards,
 	table: func(s *state) **cow.Table[storedKeyRecord] { return &s.keys.records },
 	append: func(b []byte, key string, r *storedKeyRecord) []byte {
-		b = appendNumbers(appendNumbers(appendKeyRecord(appendString(b, key), new(r.unpack())), r.sketchedUntil), r.version)
+		b = appendNumbers(appendNumbers(appendKeyRecord(appendString(b, key), new(r.unpack())), r.sketchedUntil, r.windowsSketchedUntil), r.version)
 		if r.events != nil {
 			b = appendKeyEvents(appendFlagField(b, tagStoredEvents, true), r.events)
 		}
@@ -119,7 +119,8 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	read: func(l *loader, r *reader) ([]byte, *storedKeyRecord) {
 		key, id := l.idKey(r)
 		x := packKeyRecord(r.keyRecord())
-		x.sketchedUntil, x.policy, x.version = r.millis(), id, r.versionStamp()
+		x.sketchedUntil, x.windowsSketchedUntil = r.epochMinutes(), r.epochMinutes()
+		x.policy, x.version = id, r.versionStamp()
 		if r.hasField(tagStoredEvents) {
 			x.events = r.keyEvents()
 		}
@@ -186,13 +187,24 @@ func (e *keyEngine) hasRecord(p *policyState, key []byte, now clock.Millis) bool
 	return e.stored(p, key).existsAt(now)
 }
 
-// bypassesSketch reports whether the policy's sketch cannot hold any usage of a key at now.
+// bypassesSketch reports whether the sketch of p, which may be a further window, cannot hold any usage of a key at now.
 func (e *keyEngine) bypassesSketch(p *policyState, key []byte, now clock.Millis) bool {
-	r := e.stored(p, key)
-	return r.existsAt(now) && r.sketchedUntil <= now
+	r := e.stored(e.recordOwnerOf(p), key)
+	switch {
+	case !r.existsAt(now):
+		return false
+	case p.WindowOf != "":
+		return r.windowsSketchedUntil.instant() <= now
+	}
+	return r.sketchedUntil.instant() <= now
 }
 
-// leaveSketch makes bypassesSketch true for a key, if it has a record.
+// sketchedUntil returns when the usage ends that the sketch of p estimates for a key, or 0.
+func (e *keyEngine) sketchedUntil(p *policyState, key []byte) epochMinutes {
+	return minutesUntil(clock.Millis(e.m.sketches.estimate(p.sketchID(), key, p.rate, e.m.now).Expires()))
+}
+
+// leaveSketch makes bypassesSketch true for a key under p itself, if it has a record.
 func (e *keyEngine) leaveSketch(p *policyState, key []byte) {
 	if e.stored(p, key) != nil {
 		cow.Edit(e.records, e.m.tableKey(p.recordsID, key)).sketchedUntil = 0
@@ -205,9 +217,12 @@ func (e *keyEngine) store(p *policyState, key []byte, next storedKeyRecord) {
 	old := e.stored(p, key)
 	switch {
 	case old.existsAt(e.m.now):
-		next.sketchedUntil = old.sketchedUntil
+		next.sketchedUntil, next.windowsSketchedUntil = old.sketchedUntil, old.windowsSketchedUntil
 	case !e.m.sketches.isEmpty():
-		next.sketchedUntil = clock.Millis(e.m.sketches.estimate(p.sketchID(), key, p.rate, e.m.now).Expires())
+		next.sketchedUntil, next.windowsSketchedUntil = e.sketchedUntil(p, key), 0
+		for _, window := range p.windowsOf(e.m.lookUpPolicy) {
+			next.windowsSketchedUntil = max(next.windowsSketchedUntil, e.sketchedUntil(window, key))
+		}
 	}
 	if old != nil {
 		e.count(old, -1)

@@ -215,7 +215,7 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	}
 	counter.describe(p, k, now, &s)
 	if s.Decision.Reason == strategy.ReasonTooManyKeys {
-		s.Crowding = cmp.Or(ops.m.shortageOf(p), CrowdedBySketch)
+		s.Crowding = ops.m.causeOfCrowding(p)
 	}
 	p.applyShadow(&s.Decision)
 	reservedInLimit := ops.describeBalance(x, now, &s)

@@ -15,7 +15,7 @@ var allowedCalls = map[string][]string{
 	// The operations on keys combine the records with the counts.
 	"Keys": {
 		"charging", "reservationEngine", "concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine",
-		"penaltyEngine", "periodEngine", "homeEngine", "delegationEngine", "boundEngine",
+		"penaltyEngine", "periodEngine", "homeEngine", "delegationEngine", "sketchEngine", "boundEngine",
 	},
 	// A delegator tests a key as a charge does, and moves its usage out of the counters and back.
 	"delegator": {

@@ -25,6 +25,8 @@ type Policies struct {
 	// Local declares that the policies in Put apply to this cluster only. Without it, a region
 	// refuses to add or change a policy, with ErrRegion.
 	Local bool
+	// IsConfined is true if the caller is no operator. The change must then leave the room that is kept for the policies of operators.
+	IsConfined bool
 
 	// messages has the message of each policy in Put. Only the decoder sets it.
 	messages []policyMessage
@@ -57,13 +59,13 @@ func (c Policies) Validate() error {
 func (c Policies) append(b []byte) []byte {
 	b = appendPolicies(b, c.Put)
 	b = appendCompressible(b, appendStrings(nil, c.Delete))
-	return appendBool(binary.AppendUvarint(b, c.ExpectVersion), c.Local)
+	return appendBool(appendBool(binary.AppendUvarint(b, c.ExpectVersion), c.Local), c.IsConfined)
 }
 
 func (r *reader) policies() (c Policies) {
 	c.Put, c.messages = r.policyList()
 	c.Delete = readCompressible(r, (*reader).policyName)
-	c.ExpectVersion, c.Local = r.uvarint(), r.bool()
+	c.ExpectVersion, c.Local, c.IsConfined = r.uvarint(), r.bool(), r.bool()
 	return c
 }
 
@@ -163,7 +165,7 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 	// A region must follow its root, and the policies of a Bootstrap fit into one log entry.
 	if !inherited && m.clusterID != "" {
 		// NB: The check precedes preparePolicy, which builds what the definitions need.
-		if err := m.bounds.checkRoomForDefinitions(m.addedDefinitionBytes(whole)); err != nil {
+		if err := m.bounds.checkRoomForDefinitions(m.addedDefinitionBytes(whole), c.IsConfined); err != nil {
 			return err
 		}
 	}
@@ -184,6 +186,7 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 			return fieldError("put", names[i], "each policy once in put and delete")
 		}
 	}
+	whole.IsConfined = c.IsConfined
 	return m.checkPolicyCount(whole, inherited)
 }
 
@@ -370,12 +373,19 @@ func checkPermitRule(r *policy.Rule, domain string) error {
 // ended. It leaves room to replace all policies several times within one window.
 const maxPolicyRecords = 5 * policy.MaxPolicies
 
+// policiesKeptForOperators is how many of policy.MaxPolicies a confined change may not take.
+const policiesKeptForOperators = 100
+
 // checkPolicyCount returns an error if there would be too many policies after c, which must include
 // the changes of derived policies. A region's own policies and those that it inherits are counted
 // separately, so that its own cannot keep it from copying the root's. inherited says to which c belongs.
 // Fallbacks are not counted, because the root has accepted their policies without them.
 func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
-	if m.policies.Len()+len(c.Put) <= policy.MaxPolicies {
+	most := policy.MaxPolicies
+	if c.IsConfined {
+		most -= policiesKeptForOperators
+	}
+	if m.policies.Len()+len(c.Put) <= most {
 		return nil
 	}
 	counts := func(p *policyState) bool {
@@ -387,6 +397,7 @@ func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
 			live++
 		}
 	}
+	most = max(most, min(live, policy.MaxPolicies)) // A change that adds no policy is allowed.
 	for _, name := range c.Delete {
 		if counts(m.lookUpPolicy([]byte(name))) {
 			live--
@@ -402,8 +413,8 @@ func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
 		}
 	}
 	switch {
-	case live > policy.MaxPolicies:
-		return fmt.Errorf("put: %d policies in all, at most %d are allowed: %w", live, policy.MaxPolicies, ErrExhausted)
+	case live > most:
+		return fmt.Errorf("put: %d policies in all, at most %d are allowed: %w", live, most, ErrExhausted)
 	case records > maxPolicyRecords:
 		return fmt.Errorf("put: %d policies, including the deleted ones whose windows have not ended; at most %d are allowed: %w",
 			records, maxPolicyRecords, ErrExhausted)

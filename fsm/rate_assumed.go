@@ -131,11 +131,16 @@ func (e *rateEngine) updateWithheld(p *policyState, key []byte, r keyRate, s *st
 	}
 }
 
+// crowdedAfterDenial is how long a policy is reported as crowded after a denial because of withheld units, in ms. It is not reported
+// before, because a key that keeps up the full rate may lack its units for ever without being denied.
+const crowdedAfterDenial = 5 * millisPerMinute
+
 // spendWithheld must be called for a part that was denied. Without the estimate, its cost would have been admitted, and would
 // have used up withheld units. A key that goes on exceeding its limit is therefore blocked in the end.
 func (e *rateEngine) spendWithheld(x *part) {
 	if x.withheld > 0 {
 		e.setWithheld(x.policy, x.key, x.withheld-escrow.Credits(x.cost), 0)
+		x.policy.crowdedUntil = max(x.policy.crowdedUntil, min(e.m.now+crowdedAfterDenial, clock.MaxInstant))
 	}
 }
 

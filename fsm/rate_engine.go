@@ -43,21 +43,32 @@ type rateState struct {
 	strategy.State
 	policy uint32 // policyState.statesID
 	// keptUntil is 0 unless a reset, a refund or a new limit has changed the state; see
-	// rateEngine.editExactState. The record then stays until this many minutes after the epoch,
-	// even if the State has expired. Minutes fit into the padding of the struct.
-	keptUntil uint32
+	// rateEngine.editExactState. The record then stays until this time, even if the State has expired.
+	keptUntil epochMinutes
 }
+
+// An epochMinutes is an instant on the cluster clock in whole minutes. It takes half the memory of a clock.Millis in a record.
+type epochMinutes uint32
 
 const millisPerMinute = 60_000
 
+// minutesUntil rounds an instant up to a whole minute.
+func minutesUntil(t clock.Millis) epochMinutes {
+	return epochMinutes((min(t, clock.MaxInstant) + millisPerMinute - 1) / millisPerMinute)
+}
+
+func (m epochMinutes) instant() clock.Millis { return clock.Millis(m) * millisPerMinute }
+
+func (r *reader) epochMinutes() epochMinutes { return epochMinutes(r.count(math.MaxUint32)) }
+
 // keepUntil makes the record stay at least until t, on the cluster clock.
 func (c *rateState) keepUntil(t clock.Millis) {
-	c.keptUntil = max(c.keptUntil, uint32((min(t, clock.MaxInstant)+millisPerMinute-1)/millisPerMinute))
+	c.keptUntil = max(c.keptUntil, minutesUntil(t))
 }
 
 // removableAt returns the time on the cluster clock from which the record has no effect.
 func (c *rateState) removableAt() clock.Millis {
-	return max(clock.Millis(c.Expires()), clock.Millis(c.keptUntil)*millisPerMinute)
+	return max(clock.Millis(c.Expires()), c.keptUntil.instant())
 }
 
 // tagRateKeptUntil is the optional field of a rate state's record that has rateState.keptUntil.
@@ -74,7 +85,7 @@ func (r *reader) rateState(statesID uint32) rateState {
 	var err error
 	c.State, r.buf, err = strategy.Decode(r.buf)
 	r.failOn(err)
-	c.keptUntil = uint32(r.numberField(tagRateKeptUntil, math.MaxUint32))
+	c.keptUntil = epochMinutes(r.numberField(tagRateKeptUntil, math.MaxUint32))
 	return c
 }
 
@@ -157,14 +168,30 @@ func (e *rateEngine) test(x *part, now clock.Millis) {
 		x.record = needsRecord
 	}
 	r.testPart(x, s, now)
+	if x.Allowed {
+		return
+	}
 	isEstimated := int64(now) < s.Expires()
 	if c != nil {
-		isEstimated = e.hasStartedFromEstimate(x, now)
-	}
-	if !x.Allowed {
 		x.withheld = e.withheldFrom(p, x.key, r, s, now)
+		isEstimated = x.withheld > 0 || e.hasStartedFromEstimate(x, now) || p.mayHaveMergedEntries(now)
 	}
 	p.explainDenial(&x.Decision, c, isEstimated, now)
+}
+
+// limitHistory calls boundEngine.limitHistory for the state of a key. Merged entries can deny the key later than its own usage would.
+func (e *rateEngine) limitHistory(p *policyState, s *strategy.State) {
+	before := s.Entries()
+	e.m.bounds.limitHistory(p.nameForRoom(), s)
+	if s.Entries() < before {
+		p.crowdedUntil = max(p.crowdedUntil, min(clock.Millis(s.Expires()), clock.MaxInstant))
+	}
+}
+
+// mayHaveMergedEntries reports whether limitHistory may have merged entries of one of the policy's keys that still count at now.
+func (p *policyState) mayHaveMergedEntries(now clock.Millis) bool {
+	isSlidingWindow := strategy.Rate(p.rate) == 0
+	return isSlidingWindow && now < p.crowdedUntil
 }
 
 // testPart sets the decision of a part whose key has the state s.
@@ -208,7 +235,7 @@ func (e *rateEngine) count(x *part) {
 	if c := cow.EditAt(e.states, x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
 		r.addCost(x, &c.State, e.m.now)
 		e.updateWithheld(p, x.key, r, &c.State, x.cost, e.m.now)
-		e.m.bounds.limitHistory(p.nameForRoom(), &c.State)
+		e.limitHistory(p, &c.State)
 		p.explainDenial(&x.Decision, c, e.hasStartedFromEstimate(x, e.m.now), e.m.now)
 		cow.NoteExpiry(e.states, x.at, c.removableAt())
 	} else {
@@ -267,7 +294,7 @@ func (e *rateEngine) addState(p *policyState, k *resolvedKey, c *rateState, expi
 // explainDenial corrects the reason of a decision at now whose denial rests on usage that the key
 // may not have. c is the key's record, or nil. After a recovery every key starts as exhausted,
 // until that assumed usage has expired or a reset or a refund has corrected it. Otherwise, the usage
-// is uncertain if estimated is true, which means that the sketch has supplied it.
+// is uncertain if estimated is true, which means that the sketch has supplied it, or that entries were merged.
 func (p *policyState) explainDenial(d *strategy.Decision, c *rateState, estimated bool, now clock.Millis) {
 	isCorrected := c != nil && c.keptUntil != 0
 	switch {

@@ -203,7 +203,7 @@ func (e *rateEngine) mergeUsage(p *policyState, k *resolvedKey, atHome *keyLimit
 	if atHome.Size != k.limit.Size {
 		strategy.Convert(p.resizedRate(atHome.Size, &e.previous), p.resizedRate(k.limit.Size, &e.builder), &s.State, now)
 	}
-	e.m.bounds.limitHistory(p.nameForRoom(), &s.State)
+	e.limitHistory(p, &s.State)
 	cow.NoteExpiry(e.states, k.at, s.removableAt())
 }
 

@@ -340,7 +340,7 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 		units = escrow.Credits(strategy.ConsumeUnits(r.counter, &c.State, int64(at), int64(units)))
 	}
 	e.updateWithheld(p, k.key, r, &c.State, int64(units), at)
-	e.m.bounds.limitHistory(p.nameForRoom(), &c.State)
+	e.limitHistory(p, &c.State)
 	cow.NoteExpiry(e.states, k.at, c.removableAt())
 	return units
 }

@@ -423,7 +423,7 @@ type StateUsage struct {
 	PaidReserveBytes int64 `protobuf:"varint,5,opt,name=paid_reserve_bytes,json=paidReserveBytes,proto3" json:"paid_reserve_bytes,omitempty"`
 	// How much of that reserve is used.
 	PaidUsedBytes int64 `protobuf:"varint,6,opt,name=paid_used_bytes,json=paidUsedBytes,proto3" json:"paid_used_bytes,omitempty"`
-	// Up to three policies that may deny a key because of other keys.
+	// Up to 32 policies that may deny a key because of other keys.
 	CrowdedPolicies []*CrowdedPolicy `protobuf:"bytes,7,rep,name=crowded_policies,json=crowdedPolicies,proto3" json:"crowded_policies,omitempty"`
 	// The memory that each node of a cluster with several nodes needs for the present state.
 	ClusterMemoryBytes int64 `protobuf:"varint,8,opt,name=cluster_memory_bytes,json=clusterMemoryBytes,proto3" json:"cluster_memory_bytes,omitempty"`

@@ -197,7 +197,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		return denied + "the rest of the shared budget is kept for other tenants." + retry +
 			" To give the key a larger share, raise its weight."
 	case strategy.ReasonTooManyKeys:
-		return denied + "the policy has too many keys to count this one exactly, so the usage of other keys counts against it."
+		return denied + "the policy has had too many keys to count this one exactly, so its count may be too high."
 	case strategy.ReasonRecovering:
 		if s.InFlight {
 			return denied + "the cluster was recovered, and permits from before that may still be in use." + retry

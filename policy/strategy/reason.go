@@ -112,8 +112,8 @@ var reasons = [NumReasons]ReasonProperties{
 	ReasonTooManyKeys: {
 		Name: "TOO_MANY_KEYS", Title: "Too many keys", Ends: EndsIfRetryTime,
 		Message: "the rate limiter has too many keys, and needs more memory or a higher maxKeys",
-		Advice: "Other keys may have caused this denial. The nodes need more memory and a larger maximum state size, " +
-			"or the policy needs a higher maxKeys. The command tkcoord doctor says which.",
+		Advice: "Other keys may have caused this denial, because the policy is or was full. A full policy needs more memory " +
+			"or a higher maxKeys. The command tkcoord doctor says what helps now.",
 	},
 	ReasonLeasedElsewhere: {Name: "LEASED_ELSEWHERE", Title: "Leased elsewhere", HeldElsewhere: true},
 	ReasonFairShare:       {Name: "FAIR_SHARE", Title: "Fair share used"},

@@ -82,10 +82,14 @@ type Conn struct {
 // Authenticate releases the connection from all bounds of its limiter. The server must bound it from then on.
 // Further calls do nothing.
 func (c *Conn) Authenticate() {
-	if !c.authenticated.Load() && c.leaveLimiter() {
-		c.authenticated.Store(true)
-		c.endTurn()
+	if !c.lockIfLimited() {
+		return
 	}
+	c.limiter.remove(c)
+	c.limiter.trust(c.prefix)
+	c.authenticated.Store(true)
+	c.limiter.mu.Unlock()
+	c.endTurn()
 }
 
 // IsAuthenticated reports whether Authenticate has released the connection.

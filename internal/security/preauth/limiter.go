@@ -7,6 +7,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
@@ -60,7 +61,9 @@ type Limiter struct {
 	mu                 sync.Mutex // guards the fields below, the sources, and the marked fields of each Conn
 	slots, connections int
 	sources            map[netip.Prefix]*source
-	largest            sourceHeap
+	// trusted has up to maxTrusted addresses from which a connection has authenticated.
+	trusted map[netip.Prefix]struct{}
+	largest sourceHeap
 	// sequence numbers the connections by age, because the clock may not tell them apart.
 	sequence uint64
 }
@@ -71,6 +74,7 @@ func NewLimiter(cfg Config) *Limiter {
 		limit: cfg.Slots, maxConnections: capacity.FilesForStrangers(cfg.Slots, cfg.OpenFiles),
 		reads: NewThrottle(cfg.Processors, minReadCost), requests: NewThrottle(cfg.Processors, minRequestCost),
 		recorder: cfg.Recorder, sources: make(map[netip.Prefix]*source),
+		trusted: make(map[netip.Prefix]struct{}),
 	}
 }
 
@@ -86,7 +90,8 @@ func (l *Limiter) Admit(listener handshake.Listener, raw net.Conn) *Conn {
 	l.mu.Lock()
 	s := l.sources[c.prefix]
 	if s == nil {
-		s = &source{index: -1}
+		_, isTrusted := l.trusted[c.prefix]
+		s = &source{index: -1, isTrusted: isTrusted || slices.Contains(localhost, c.prefix)}
 		l.sources[c.prefix] = s
 	}
 	c.source = s
@@ -113,6 +118,23 @@ func NetworkOf(hostport string) string {
 		return prefix.Addr().String()
 	}
 	return prefix.String()
+}
+
+// maxTrusted bounds Limiter.trusted.
+const maxTrusted = 4096
+
+// localhost has the addresses from which an operator connects on the node's own machine.
+var localhost = []netip.Prefix{prefixOf("127.0.0.1:0"), prefixOf("[::1]:0")}
+
+// trust adds an address to l.trusted, at the bound in place of any other. The caller must hold l.mu.
+func (l *Limiter) trust(prefix netip.Prefix) {
+	if _, isTrusted := l.trusted[prefix]; !isTrusted && len(l.trusted) == maxTrusted {
+		for other := range l.trusted {
+			delete(l.trusted, other)
+			break
+		}
+	}
+	l.trusted[prefix] = struct{}{}
 }
 
 // moveToBack makes c the newest connection in one of the lists of its source. The caller must hold l.mu.
@@ -147,7 +169,10 @@ func (l *Limiter) setSlots(c *Conn, slots int) {
 	s := c.source
 	l.slots += slots - c.slots
 	s.slots += slots - c.slots
-	c.slots, s.size = slots, max(s.slots, l.limit/parts)
+	c.slots, s.size = slots, s.slots
+	if !s.isTrusted {
+		s.size = max(s.size, l.limit/parts)
+	}
 	switch {
 	case s.slots == 0:
 		heap.Remove(&l.largest, s.index)
@@ -180,7 +205,10 @@ type source struct {
 	// old connections could otherwise overtake a handshake.
 	unserved, served list.List
 	slots            int
-	// size is the number of slots, but at least one part.
+	// isTrusted is true for localhost and the addresses in Limiter.trusted.
+	isTrusted bool
+	// size is the number of slots, but at least one part unless isTrusted is true. A flood from many addresses therefore
+	// does not evict the few connections of a trusted address.
 	size  int
 	index int // in Limiter.largest, or -1
 }

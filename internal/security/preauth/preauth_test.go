@@ -131,6 +131,27 @@ func TestFullAddressAdmitsANewConnection(t *testing.T) {
 	})
 }
 
+// A flood from many addresses spares this machine, and the addresses of earlier callers.
+func TestTrustedAddressesOutlastAFlood(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := NewLimiter(Config{Slots: PeerSlots, Processors: 1})
+		connect(l, "10.0.0.1").Authenticate()
+		peers := []peer{connect(l, "10.0.0.1"), connect(l, "127.0.0.1"), connect(l, "::1"), connect(l, "10.0.0.2")}
+		for i := range 2 * PeerSlots {
+			connect(l, fmt.Sprint("10.1.", i/256, ".", i%256))
+		}
+		if got := closedOf(peers); !slices.Equal(got, []int{3}) {
+			t.Errorf("closed %v, want only the connection of the unknown address", got)
+		}
+		for i := range 2 * maxTrusted {
+			connect(l, fmt.Sprint("10.2.", i/256, ".", i%256)).Authenticate()
+		}
+		if len(l.trusted) != maxTrusted {
+			t.Errorf("the limiter trusts %d addresses", len(l.trusted))
+		}
+	})
+}
+
 func TestBytesAndRequestsTakeSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := NewLimiter(Config{Slots: PeerSlots, Processors: 1})

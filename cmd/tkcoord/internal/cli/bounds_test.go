@@ -60,7 +60,7 @@ func TestBounds(t *testing.T) {
 		t.Fatal(err)
 	}
 	expect(`(?s:.*)To change that, give the nodes more memory`, "key", "get", "api", "new")
-	expect(`Other keys may have caused this denial. The nodes need more memory`, "check", "api", "new")
+	expect(`Other keys may have caused this denial.* more memory`, "check", "api", "new")
 	expect(`policy api \d+ KiB \d+ B`, "operator", "bounds")
 	expect(".*state_bytes=1048576", "audit")
 	_, metrics := httpGet(t, n.cfg.HTTPAddress, "/metrics")
