@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/policy"
@@ -84,5 +85,27 @@ func TestGatewayIsConfinedToItsPolicies(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+func TestGatewayLeavesRoomForThePoliciesOfOperators(t *testing.T) {
+	t.Parallel()
+	certs, ctx := newCertificates(t), t.Context()
+	n := startSecure(t, certs, 1, "version: 2\npolicies: {api: {limit: 10, period: 1h}}", nil).nodes[0]
+	if applied, err := n.node.Propose(ctx, fsm.SetBounds{MaxStateBytes: 1 << 20}); err != nil || applied.Err != nil {
+		t.Fatal(err, applied.Err)
+	}
+	put := func(conn *grpc.ClientConn, name string) error {
+		req := &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{policyproto.ToProto(policy.NewFixedWindow(name, 1, 1000))}}
+		_, err := tkcoordv1.NewAdminClient(conn).ApplyPolicies(ctx, req)
+		return err
+	}
+	gateway := n.as(certs.of("main", access.Gateway, "main-*"))
+	var refusal error
+	for i := 0; refusal == nil; i++ {
+		refusal = put(gateway, fmt.Sprint("main-", i))
+	}
+	if err := put(n.as(certs.of("ann", access.Operator)), "of-an-operator"); err != nil || reason.Of(refusal) != reason.Exhausted {
+		t.Errorf("the gateway gets %v, and then an operator gets %v", refusal, err)
 	}
 }
