@@ -137,7 +137,7 @@ func (e *boundEngine) checkRoomForDefinitions(bytes int, isConfined bool) error 
 	held := e.footprints.definitions
 	room := max(0, e.guaranteedForDefinitions()-held) + e.roomInCommonPart(e.excessOfDefinitions(), forOperator)
 	if !isConfined {
-		// Confined callers may have taken all other room. Nothing else goes beyond the common part, so an operator still has this.
+		// Confined callers and keys may have filled the common part, so an operator's change may exceed that part a little.
 		kept := e.percent(definitionsPercent)
 		room = max(room, min(kept, e.percent(commonPercent)+kept-e.usedOfCommonPart()))
 	}

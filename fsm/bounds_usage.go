@@ -158,7 +158,7 @@ func (m *Machine) crowdedPolicies() (all []CrowdedPolicy) {
 // crowdingOf returns why p may deny a key because of other keys. It returns 0 for a policy that is exactly as large as it may be, and
 // has never turned a key away. It may run concurrently with itself.
 func (m *Machine) crowdingOf(p *policyState) Crowding {
-	mayDeny := m.sketches.bytes(p.sketchID()) > 0 || m.now < p.crowdedUntil
+	mayDeny := m.sketches.bytes(p.sketchID()) > 0 || m.now < p.inexactUntil
 	switch {
 	case !p.isLive():
 		return 0

@@ -89,8 +89,9 @@ func TestBusyKeyIsNotBlockedForAnExpiredEstimate(t *testing.T) {
 				j.sweepAll()
 				j.restart()
 			}
+			check("busy", limit+1) // No estimate has caused this denial.
 			if crowded := j.m.StateUsage().Crowded; crowded != nil {
-				t.Errorf("before any denial, the crowded policies are %+v", crowded)
+				t.Errorf("before a denial because of the estimate, the crowded policies are %+v", crowded)
 			}
 			for key, want := range map[string]int{"busy": estimate, "paused": 0} {
 				allowed, denied := 0, 0

@@ -81,8 +81,8 @@ type policyState struct {
 	// paidLevel is 0 unless the policy draws on the reserve for plans and payments. The policy then has that many bytes in the common
 	// part of the maximum state size, and all further ones in the reserve; see bounds_paid.go.
 	paidLevel int
-	// crowdedUntil is the time, on the cluster clock, until which an earlier lack of room may still deny keys that have records, or 0.
-	crowdedUntil clock.Millis
+	// inexactUntil is the time, on the cluster clock, until which an earlier lack of room may still deny keys that have records, or 0.
+	inexactUntil clock.Millis
 	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
 	// are gone; see Machine.canRemovePolicy.
 	deleted bool
@@ -314,7 +314,7 @@ const (
 // These are the optional fields of a policy's record that concern the maximum state size.
 const (
 	tagPolicyPaidLevel fieldTag = iota + 40
-	tagPolicyCrowdedUntil
+	tagPolicyInexactUntil
 )
 
 func appendPolicyState(b []byte, p *policyState) []byte {
@@ -338,7 +338,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendNumberField(appendAssumedSums(b, tagPolicyAssumed, &p.Counters.assumed), tagPolicyReleasedBefore, p.releasedBefore)
 	b = appendNumberField(appendGaps(b, tagPolicyGaps, p.gaps), tagPolicyShadowSince, p.shadowSince)
 	b = appendNumberField(appendNumberField(b, tagPolicyFallbackRemovedAt, p.fallbackRemovedAt), tagPolicyCountingSince, p.countingSince)
-	return appendNumberField(appendNumberField(b, tagPolicyPaidLevel, p.paidLevel), tagPolicyCrowdedUntil, p.crowdedUntil)
+	return appendNumberField(appendNumberField(b, tagPolicyPaidLevel, p.paidLevel), tagPolicyInexactUntil, p.inexactUntil)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -383,7 +383,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.fallbackRemovedAt = clock.Millis(r.numberField(tagPolicyFallbackRemovedAt, uint64(clock.MaxInstant)))
 	p.countingSince = clock.Millis(r.numberField(tagPolicyCountingSince, uint64(clock.MaxInstant)))
 	p.paidLevel = int(r.numberField(tagPolicyPaidLevel, math.MaxInt))
-	p.crowdedUntil = clock.Millis(r.numberField(tagPolicyCrowdedUntil, uint64(clock.MaxInstant)))
+	p.inexactUntil = clock.Millis(r.numberField(tagPolicyInexactUntil, uint64(clock.MaxInstant)))
 	if r.err != nil {
 		return nil, nil
 	}

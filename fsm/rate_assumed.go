@@ -138,9 +138,9 @@ const crowdedAfterDenial = 5 * millisPerMinute
 // spendWithheld must be called for a part that was denied. Without the estimate, its cost would have been admitted, and would
 // have used up withheld units. A key that goes on exceeding its limit is therefore blocked in the end.
 func (e *rateEngine) spendWithheld(x *part) {
-	if x.withheld > 0 {
+	if x.withheld > 0 && x.Reason == strategy.ReasonTooManyKeys {
 		e.setWithheld(x.policy, x.key, x.withheld-escrow.Credits(x.cost), 0)
-		x.policy.crowdedUntil = max(x.policy.crowdedUntil, min(e.m.now+crowdedAfterDenial, clock.MaxInstant))
+		x.policy.inexactUntil = max(x.policy.inexactUntil, min(e.m.now+crowdedAfterDenial, clock.MaxInstant))
 	}
 }
 

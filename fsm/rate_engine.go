@@ -184,14 +184,14 @@ func (e *rateEngine) limitHistory(p *policyState, s *strategy.State) {
 	before := s.Entries()
 	e.m.bounds.limitHistory(p.nameForRoom(), s)
 	if s.Entries() < before {
-		p.crowdedUntil = max(p.crowdedUntil, min(clock.Millis(s.Expires()), clock.MaxInstant))
+		p.inexactUntil = max(p.inexactUntil, min(clock.Millis(s.Expires()), clock.MaxInstant))
 	}
 }
 
 // mayHaveMergedEntries reports whether limitHistory may have merged entries of one of the policy's keys that still count at now.
 func (p *policyState) mayHaveMergedEntries(now clock.Millis) bool {
 	isSlidingWindow := strategy.Rate(p.rate) == 0
-	return isSlidingWindow && now < p.crowdedUntil
+	return isSlidingWindow && now < p.inexactUntil
 }
 
 // testPart sets the decision of a part whose key has the state s.

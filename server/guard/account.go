@@ -60,6 +60,9 @@ type account struct {
 	// caller is the caller who has taken the connection out of Guard.strangers, or nil. A proxy may send the calls of others on
 	// the same connection.
 	caller atomic.Pointer[incoming.Caller]
+	// isPrivileged is true if that caller is a node or an operator, or has acted as one while authentication is disabled.
+	// It is set before caller.
+	isPrivileged bool
 	// authorization is the latest header Authorization of that caller, or nil unless Guard.watchCredentials watches the connection.
 	authorization atomic.Pointer[string]
 
@@ -92,7 +95,11 @@ func (a *account) charge(c *incoming.Caller, isAdministrative bool) error {
 	for _, idle := range evicted {
 		_ = idle.limited.Close() // The server learns of it from its next read.
 	}
-	if err == nil {
+	switch {
+	case err != nil:
+	case c.Via == "":
+		a.limited.ReleaseAnonymous()
+	default:
 		a.limited.Authenticate()
 	}
 	return err
@@ -103,7 +110,9 @@ func (p *connectionPool) add(a *account, c *incoming.Caller, isAdministrative bo
 	owner, units := p.ownerOf(c), 1+a.limited.OpenRequests()/requestsPerUnit
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if isExempt := c.Role == access.Node || c.Role == access.Operator; isExempt || a.isClosed {
+	isExempt := c.Role == access.Node || c.Role == access.Operator
+	a.isPrivileged = isExempt || isAdministrative
+	if isExempt || a.isClosed {
 		a.caller.Store(c)
 		return nil, nil
 	}

@@ -61,7 +61,7 @@ func newIncompleteRequests(isStranger func() bool, charge func(n int) error) *in
 }
 
 // While unread messages exceed what their caller may hold, advance waits for up to maxUnreadWait, in steps of unreadWaitStep. The
-// connection is not read meanwhile, so a node that is only slow loses no client.
+// connection is not read meanwhile, so that handlers which only lack processor time can catch up.
 const maxUnreadWait, unreadWaitStep = 2 * time.Second, 50 * time.Millisecond
 
 // advance follows the bytes that were read from the connection. It fails if the connection's

@@ -8,7 +8,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/server/internal/rpclimit"
 )
 
@@ -44,11 +43,7 @@ type unsentResponses struct {
 // isCounted reports whether the connection's responses must be counted. Guard.strangers bounds those of strangers, and nodes
 // and operators may get responses of any size. u may be nil for a call without a connection.
 func (u *unsentResponses) isCounted() bool {
-	if u == nil || u.account.isStranger() {
-		return false
-	}
-	role := u.account.caller.Load().Role
-	return role != access.Node && role != access.Operator
+	return u != nil && !u.account.isStranger() && !u.account.isPrivileged
 }
 
 // CountResponse returns what the handler of the unary gRPC call in ctx must return in place of res, which is a proto.Message. It is
@@ -72,16 +67,17 @@ func (u *unsentResponses) sendOnStream(send func(any) error, m any, mayStall boo
 }
 
 // Add implements rpclimit.Tally.
-func (u *unsentResponses) Add(bytes int) {
+func (u *unsentResponses) Add(bytes int) (total int) {
 	after := u.bytes.Add(int64(bytes))
 	if before := after - int64(bytes); before/unsentUnit == after/unsentUnit {
-		return
+		return int(after)
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.settle() != nil && u.overdue == nil {
 		u.overdue = time.AfterFunc(unsentGrace, u.closeIfRefused)
 	}
+	return int(after)
 }
 
 // settle brings the charge up to date, or returns a *bound.Error and leaves it as it is. The caller must hold u.mu.

@@ -79,14 +79,21 @@ type Conn struct {
 	hasRequested bool
 }
 
-// Authenticate releases the connection from all bounds of its limiter. The server must bound it from then on.
-// Further calls do nothing.
-func (c *Conn) Authenticate() {
+// Authenticate releases the connection from all bounds of its limiter. The server must bound it from then on. Later connections
+// from the same address are evicted after those of unknown addresses. Further calls do nothing.
+func (c *Conn) Authenticate() { c.release(true) }
+
+// ReleaseAnonymous is like Authenticate for a peer that needs no credentials. Its address gains nothing.
+func (c *Conn) ReleaseAnonymous() { c.release(false) }
+
+func (c *Conn) release(isTrusted bool) {
 	if !c.lockIfLimited() {
 		return
 	}
 	c.limiter.remove(c)
-	c.limiter.trust(c.prefix)
+	if isTrusted {
+		c.limiter.trust(c.prefix)
+	}
 	c.authenticated.Store(true)
 	c.limiter.mu.Unlock()
 	c.endTurn()

@@ -136,6 +136,7 @@ func TestTrustedAddressesOutlastAFlood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := NewLimiter(Config{Slots: PeerSlots, Processors: 1})
 		connect(l, "10.0.0.1").Authenticate()
+		connect(l, "10.0.0.2").ReleaseAnonymous()
 		peers := []peer{connect(l, "10.0.0.1"), connect(l, "127.0.0.1"), connect(l, "::1"), connect(l, "10.0.0.2")}
 		for i := range 2 * PeerSlots {
 			connect(l, fmt.Sprint("10.1.", i/256, ".", i%256))

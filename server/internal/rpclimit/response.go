@@ -2,6 +2,7 @@ package rpclimit
 
 import (
 	"context"
+	"runtime"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
@@ -13,8 +14,12 @@ import (
 // nobody when that has happened, but it then frees the response's buffers. So the codec appends an empty buffer whose pool is told.
 
 // A Tally follows the memory of responses. Add is called with the bytes of a response when it has been encoded, and with their negative
-// when gRPC has written or dropped it. That second call may be missing if the connection ends. Add must not block.
-type Tally interface{ Add(bytes int) }
+// when gRPC has written or dropped it. Add returns the new sum, and must not block. Up to maxLostBytes are never subtracted.
+type Tally interface{ Add(bytes int) (total int) }
+
+// gRPC does not free a response whose stream is canceled at the moment of sending. The garbage collector then reports the response
+// instead. That takes time, so it is arranged only while the tally exceeds maxLostBytes.
+const maxLostBytes = 8 << 10
 
 // Counted returns what a handler must send in place of m, which is a proto.Message, so that tally counts it. The server must have
 // ServerOptions, and the call must not be compressed; see DisableCompression.
@@ -47,13 +52,18 @@ type countedResponse struct {
 	proto.Message
 	tally Tally
 	bytes int
+	// lost is the zero value unless the garbage collector reports the response.
+	lost runtime.Cleanup
 }
 
 // Get implements mem.BufferPool.
 func (*countedResponse) Get(length int) *[]byte { return new(make([]byte, length)) }
 
 // Put implements mem.BufferPool.
-func (r *countedResponse) Put(*[]byte) { r.tally.Add(-r.bytes) }
+func (r *countedResponse) Put(*[]byte) {
+	r.lost.Stop()
+	r.tally.Add(-r.bytes)
+}
 
 // Marshal implements encoding.CodecV2.
 func (c codec) Marshal(v any) (mem.BufferSlice, error) {
@@ -69,6 +79,8 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	for _, buffer := range data {
 		r.bytes += cap(buffer.ReadOnlyData())
 	}
-	r.tally.Add(r.bytes)
+	if tally := r.tally; tally.Add(r.bytes) > maxLostBytes {
+		r.lost = runtime.AddCleanup(r, func(bytes int) { tally.Add(-bytes) }, r.bytes)
+	}
 	return append(data, mem.NewBuffer(&emptyBuffer, r)), nil
 }
