@@ -201,8 +201,8 @@ func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 	e.last++
 	a.Number, a.Index, a.At, a.classSeq = e.last, e.m.index, e.m.now, class.total+1
 	a.caller = e.m.bounds.currentCaller().Root() // A region counts as one caller, because it could invent names to displace records.
-	if a.Denied {                                // A node proposes such a record on its own behalf.
-		a.caller = bound.Named(a.Who)
+	if a.Denied {
+		a.caller = bound.Named(a.Who) // A node proposes such a record on its own behalf.
 	}
 	a.size = len(appendRecord(nil, a))
 	cow.Put(e.records, numberKey(a.Number), a)

@@ -202,8 +202,12 @@ func (c *Conn) awaitTurn(n int) {
 	if c.hasRequested {
 		first, cost = false, time.Duration(n)*byteCost
 	}
+	reads := l.reads
+	if c.source.isTrusted {
+		reads = l.trustedReads
+	}
 	l.mu.Unlock()
-	t, err := l.reads.begin(c.closed, c.prefix, cost, first)
+	t, err := reads.begin(c.closed, c.prefix, cost, first)
 	if err != nil {
 		c.Abort(err)
 		return

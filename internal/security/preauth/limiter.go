@@ -42,7 +42,8 @@ const (
 type Config struct {
 	// Slots is usually ClientSlots or PeerSlots.
 	Slots int
-	// Processors is the number of processors that the connections may keep busy for half of the time.
+	// Processors is the number of processors that the connections may keep busy for half of the time. Those of trusted
+	// addresses may take as much again.
 	Processors int
 	// OpenFiles is the process's limit on open files, or 0 if that is unknown. A low limit lowers the number of connections.
 	OpenFiles int
@@ -54,9 +55,10 @@ type Config struct {
 type Limiter struct {
 	limit          int // in slots
 	maxConnections int
-	// Reads and requests have separate throttles, so that no flood of requests delays a handshake.
-	reads, requests *Throttle
-	recorder        *handshake.Recorder
+	// Reads and requests have separate throttles, so that no flood of requests delays a handshake. The reads of trusted
+	// addresses have one of their own, because each step of a handshake would otherwise wait for every address of a flood.
+	reads, trustedReads, requests *Throttle
+	recorder                      *handshake.Recorder
 
 	mu                 sync.Mutex // guards the fields below, the sources, and the marked fields of each Conn
 	slots, connections int
@@ -72,7 +74,8 @@ type Limiter struct {
 func NewLimiter(cfg Config) *Limiter {
 	return &Limiter{
 		limit: cfg.Slots, maxConnections: capacity.FilesForStrangers(cfg.Slots, cfg.OpenFiles),
-		reads: NewThrottle(cfg.Processors, minReadCost), requests: NewThrottle(cfg.Processors, minRequestCost),
+		reads: NewThrottle(cfg.Processors, minReadCost), trustedReads: NewThrottle(cfg.Processors, minReadCost),
+		requests: NewThrottle(cfg.Processors, minRequestCost),
 		recorder: cfg.Recorder, sources: make(map[netip.Prefix]*source),
 		trusted: make(map[netip.Prefix]struct{}),
 	}

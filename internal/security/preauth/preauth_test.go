@@ -329,6 +329,31 @@ func TestCostlyTurnsAreChargedToTheirAddress(t *testing.T) {
 	})
 }
 
+// A trusted address does not wait for a turn of each address of a flood.
+func TestFloodDoesNotDelayATrustedAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const addresses = 500
+		l, end := NewLimiter(Config{Slots: ClientSlots, Processors: 1}), time.Now().Add(3*time.Second)
+		var flood sync.WaitGroup
+		for i := range addresses {
+			flood.Go(func() {
+				for p := connect(l, fmt.Sprint("10.1.", i/256, ".", i%256)); time.Now().Before(end); {
+					p.BeginRequest()()
+					_ = p.receive(maxRead) // Only the load matters.
+				}
+			})
+		}
+		time.Sleep(2 * time.Second)
+		begin, operator := time.Now(), connect(l, "127.0.0.1")
+		err := errors.Join(operator.receive(100), operator.receive(100), operator.receive(100))
+		operator.Close()
+		if round := addresses * maxRead * byteCost; err != nil || time.Since(begin) > round/10 {
+			t.Errorf("three reads took %v, and a turn of each other address takes %v: %v", time.Since(begin), round, err)
+		}
+		flood.Wait()
+	})
+}
+
 func TestBlockedTurnEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, begin := NewLimiter(Config{Slots: ClientSlots, Processors: 1}), time.Now()
