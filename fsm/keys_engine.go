@@ -110,7 +110,8 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	name: "key record", record: recordKeyRecord, shards: budgetShards,
 	table: func(s *state) **cow.Table[storedKeyRecord] { return &s.keys.records },
 	append: func(b []byte, key string, r *storedKeyRecord) []byte {
-		b = appendNumbers(appendNumbers(appendKeyRecord(appendString(b, key), new(r.unpack())), r.sketchedUntil, r.windowsSketchedUntil), r.version)
+		b = appendKeyRecord(appendString(b, key), new(r.unpack()))
+		b = appendNumbers(appendNumbers(b, r.sketchedUntil, r.windowsSketchedUntil), r.version)
 		if r.events != nil {
 			b = appendKeyEvents(appendFlagField(b, tagStoredEvents, true), r.events)
 		}

@@ -65,6 +65,7 @@ var aboutOneReason = map[string]string{
 	"testForDenial":      "It lists the two denials that a leader gives without the log. The log decides all others.",
 	"statusUnderLimit":   "Only TOO_MANY_KEYS depends on the other keys of a policy.",
 	"isOverCountedLimit": "Only TOO_MANY_KEYS takes the place of LIMIT for a count that has started from an estimate.",
+	"spendWithheld":      "Only a denial with TOO_MANY_KEYS may be due to withheld units.",
 	"recordCall":         "The result \"unavailable\" of the metric is named after its reason.",
 	"watchHub":           "The series of LIMIT exists before the first denial, so that a query finds it.",
 }
