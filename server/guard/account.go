@@ -85,7 +85,7 @@ const requestsPerUnit = 4
 // connections count against administrators, which may exceed the bound by up to administrativeConnections.
 const (
 	administrators            bound.Owner = "nodes and operators"
-	administrativeConnections             = 128
+	administrativeConnections int         = 128
 )
 
 // charge takes the connection of a stranger out of Guard.strangers on behalf of c. isAdministrative is true if the connection may count
