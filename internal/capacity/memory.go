@@ -36,8 +36,8 @@ func LayoutOf(members int) Layout {
 // MemoryForClients returns how many of a node's bytes of memory the connections and calls of its clients may take.
 func MemoryForClients(available int64) int64 { return available / clientsDivisor }
 
-// MemoryForStrangers returns how many of a node's bytes of memory the connections may take that have not authenticated. They are
-// not set aside, because no flood fills all bounds of clients and all parts of the state at once.
+// MemoryForStrangers returns how many of a node's bytes of memory its unauthenticated connections may take. The node does not
+// reserve these bytes, because no flood fills all bounds of clients and all parts of the state at once.
 func MemoryForStrangers(available int64) int64 { return MemoryForClients(available) / 4 }
 
 // MemoryNeededFor returns how many bytes of memory a node needs under a maximum state size.
