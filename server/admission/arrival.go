@@ -10,35 +10,27 @@ import (
 // ArrivalTimeout is how long the request of a unary gRPC call, or a whole HTTP request, may take to arrive.
 const ArrivalTimeout = 15 * time.Second
 
-// tapResultKey is the context key of the tapResult of a gRPC call.
-type tapResultKey struct{}
+// cancelReadKey is the context key of the function that ends the read of a gRPC call.
+type cancelReadKey struct{}
 
-// A tapResult is what the tap handle passes on to the handler of a gRPC call.
-type tapResult struct {
-	// cancel ends the call's read.
-	cancel context.CancelFunc
-	// isShed is true if the handler must refuse the call.
-	isShed bool
-}
-
-// withTapResult returns the context that a tap handle gives to a call.
-func withTapResult(ctx context.Context, isShed bool) context.Context {
+// withCancelRead returns the context that a tap handle gives to a call. gRPC reads the call's request under that context, so only
+// the tap handle can provide a way to end the read.
+func withCancelRead(ctx context.Context) context.Context {
 	ctx, cancel := context.WithCancel(ctx) // gRPC cancels the parent when the call ends.
-	return context.WithValue(ctx, tapResultKey{}, tapResult{cancel, isShed})
+	return context.WithValue(ctx, cancelReadKey{}, cancel)
 }
 
 // AwaitRequest bounds a unary gRPC call of which only the headers have arrived. Until Admit or Finish, the call counts
 // against its caller's memory but not as work in progress, and it is cancelled after ArrivalTimeout. The
 // error is a status error.
 func (c *Call) AwaitRequest() error {
-	t, isTapped := c.Context.Value(tapResultKey{}).(tapResult)
 	owner := incompleteOwner(c.req.Caller)
-	if t.isShed || c.gate.cfg.Bytes.Acquire(owner, callMemory) != nil {
+	if c.gate.cfg.Bytes.Acquire(owner, callMemory) != nil {
 		return overloadedStatus
 	}
 	c.awaiting, c.awaitingBytes = owner, callMemory
-	if isTapped {
-		c.arrival = time.AfterFunc(ArrivalTimeout, t.cancel)
+	if cancelRead, ok := c.Context.Value(cancelReadKey{}).(context.CancelFunc); ok {
+		c.arrival = time.AfterFunc(ArrivalTimeout, cancelRead)
 	}
 	return nil
 }

@@ -33,10 +33,8 @@ func (floodedSocket) Read(p []byte) (int, error) {
 type floodedReader struct {
 	reads   atomic.Int64
 	drained atomic.Bool
-	// timeout is that of the calls, or 0.
-	timeout time.Duration
-	// refusal and handlerRefusal are the last errors of the tap handle and of Call.AwaitRequest.
-	refusal, handlerRefusal error
+	// refusal is the last error of the tap handle.
+	refusal error
 	// err is the error that ended the reading.
 	err error
 }
@@ -45,24 +43,13 @@ func (r *floodedReader) run(g *Gate, d time.Duration) {
 	conn := g.NewConn(floodedSocket{})
 	conn.Drain = func() { r.drained.Store(true) }
 	ctx := peer.NewContext(context.Background(), &peer.Peer{LocalAddr: conn.LocalAddr()})
-	if r.timeout > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, r.timeout)
-		defer cancel()
-	}
 	handle := g.Tap(func(context.Context, string) (Priority, bool) { return Normal, true }, func(context.Context) string { return "shop" })
 	buffer := make([]byte, 32<<10)
 	for end := time.Now().Add(d); r.err == nil && time.Now().Before(end); r.reads.Add(1) {
 		_, r.err = conn.Read(buffer)
 		for range 10 {
-			callCtx, err := handle(ctx, &tap.Info{})
-			if err != nil {
-				r.refusal = err
-				continue
-			}
-			call := g.NewCall(callCtx, "shop", Normal)
-			r.handlerRefusal = cmp.Or(call.AwaitRequest(), r.handlerRefusal)
-			call.Finish()
+			_, err := handle(ctx, &tap.Info{})
+			r.refusal = cmp.Or(err, r.refusal)
 		}
 	}
 }
@@ -91,19 +78,6 @@ func TestFloodingConnectionIsPacedAndClosedWhileRaftIsLate(t *testing.T) {
 		if err := r.refusal; status.Code(err) != codes.ResourceExhausted || reason.Of(err) != reason.Overloaded ||
 			reason.RetryDelay(err) == 0 {
 			t.Errorf("the tap handle returned %v, want OVERLOADED with a retry delay", err)
-		}
-	})
-}
-
-// gRPC leaks the timer of a call that the tap handle refuses, so the handler refuses a call that has a long timeout.
-func TestCallsWithLongTimeoutsAreShedByTheirHandlers(t *testing.T) {
-	runNode(t, func(t *testing.T, n *testNode) {
-		n.stall.Store(int64(2 * maxSchedulingDelay))
-		n.commitDelay.Store(int64(2 * maxLateness))
-		r := floodedReader{timeout: time.Hour}
-		r.run(n.Gate, time.Minute)
-		if r.refusal != nil || reason.Of(r.handlerRefusal) != reason.Overloaded {
-			t.Errorf("the tap handle returned %v and the handler %v, want OVERLOADED from the handler", r.refusal, r.handlerRefusal)
 		}
 	})
 }

@@ -50,23 +50,14 @@ func (g *Gate) Screen(ctx context.Context, method string, classify Classifier, i
 	return nil
 }
 
-// maxTapTimeout is the longest timeout of a call that a tap handle refuses by itself. gRPC never cancels the context
-// of such a call, so its timer stays in memory until the deadline, which the caller has chosen.
-const maxTapTimeout = 5 * time.Second
-
 // Tap returns a gRPC tap handle that calls Screen as soon as the headers of a call have arrived. A refused call gets no
-// goroutine, and its request is not buffered. A call whose timeout exceeds maxTapTimeout is instead refused by
-// Call.AwaitRequest, before its handler reads the request.
+// goroutine, and its request is not buffered.
 func (g *Gate) Tap(classify Classifier, identify func(context.Context) string) tap.ServerInHandle {
 	return func(ctx context.Context, info *tap.Info) (context.Context, error) {
-		err := g.Screen(ctx, info.FullMethodName, classify, identify)
-		if err == nil {
-			return withTapResult(ctx, false), nil
+		if err := g.Screen(ctx, info.FullMethodName, classify, identify); err != nil {
+			return ctx, err
 		}
-		if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) > maxTapTimeout {
-			return withTapResult(ctx, true), nil
-		}
-		return ctx, err
+		return withCancelRead(ctx), nil
 	}
 }
 

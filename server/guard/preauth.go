@@ -92,7 +92,6 @@ func (g *Guard) Tap(classify admission.Classifier) tap.ServerInHandle {
 				conn.reconnectIfStillRefused()
 			}
 			if headerSize(info.Header) > maxStrangerHeaders {
-				// NB: Refusing only the call would leak its timer; see admission.Gate.Tap.
 				conn.account.limited.Abort(errLargeHeaders) // This does nothing if the connection has just authenticated.
 			}
 		}
