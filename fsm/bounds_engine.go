@@ -164,7 +164,8 @@ func (f *policyFootprints) replace(policy string, before, after bytesByPurpose) 
 
 func (f *policyFootprints) equal(other *policyFootprints) bool {
 	haveSameSums := f.guaranteed == other.guaranteed && f.total == other.total && f.excess == other.excess
-	return haveSameSums && f.definitions == other.definitions && f.paid.equal(&other.paid) && maps.Equal(f.byPolicy, other.byPolicy)
+	haveSameParts := f.definitions == other.definitions && f.paid.equal(&other.paid) && maps.Equal(f.byPolicy, other.byPolicy)
+	return haveSameSums && haveSameParts
 }
 
 // footprintInputs change whenever the guaranteed part, the owner of a group or the windows of a policy may have changed.

@@ -59,8 +59,8 @@ type Error struct {
 }
 
 func (e *Error) Error() string {
-	return fmt.Sprintf("%v: %s holds %d %s and may take no more; %d of %d are in use, and an operator can raise %s",
-		ErrReached, e.Owner, e.Held, strings.ReplaceAll(string(e.Bound), "_", " "), e.Used, e.Limit, e.Bound.Flag())
+	return fmt.Sprintf("%v: %s may take no more %s; it holds %d of the %d in use, the limit is %d, and an operator can raise %s",
+		ErrReached, e.Owner, strings.ReplaceAll(string(e.Bound), "_", " "), e.Held, e.Used, e.Limit, e.Bound.Flag())
 }
 
 // Unwrap returns ErrReached.

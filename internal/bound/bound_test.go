@@ -38,7 +38,7 @@ func TestGreedyOwnersLeaveRoomForANewcomer(t *testing.T) {
 		}
 	}
 	err := u.Check("open_things", 10_000, "caller0", 1)
-	want := "a bound is reached: caller0 holds 8000 open things and may take no more; 9984 of 10000 are in use, " +
+	want := "a bound is reached: caller0 may take no more open things; it holds 8000 of the 9984 in use, the limit is 10000, " +
 		"and an operator can raise --max-open-things"
 	if !errors.Is(err, ErrReached) || err.Error() != want {
 		t.Errorf("got %v, want %s", err, want)

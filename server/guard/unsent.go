@@ -87,7 +87,7 @@ func (u *unsentResponses) settle() error {
 		n += int(u.bytes.Load()) / unsentUnit * unsentUnit
 	}
 	if n != 0 {
-		pool, owner := u.guard.pools.requestBytes, bound.Owner(u.account.caller.Load().GateName()).For("unsent")
+		pool, owner := u.guard.pools.requestBytes, bound.Owner(u.account.caller.Load().GateName()).For("unsent data")
 		if err := pool.Check(owner, n); err != nil {
 			return err
 		}
