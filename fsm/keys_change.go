@@ -197,11 +197,13 @@ func (c *KeyChange) checkSuits(p *policyState) error {
 // A time in seconds is about a thousandth of now, and no time in ms after 1971 is less than a hundredth.
 func IsInSeconds(t, now clock.Millis) bool { return t > 0 && t < now/100 }
 
-// checkInstants returns an error if a time in the change is implausible at now. An end that has passed would silently
-// remove the key's plan or exception, and an event time in the future would make all real events be ignored.
-func (c *KeyChange) checkInstants(now clock.Millis) (err error) {
+// checkInstants returns an error if a time in the change is implausible on the clock of m. An end that has passed would
+// silently remove the key's plan or exception, and an event time in the future would make all real events be ignored.
+func (c *KeyChange) checkInstants(m *Machine) (err error) {
+	now := m.now
 	if IsInSeconds(c.EventTime, now) || c.EventTime > now+maxEventLead {
-		return fieldError("event_time_ms", c.EventTime, "a Unix time in milliseconds, not seconds, and at most a day after now, %d", now)
+		const want = "a Unix time in milliseconds, not seconds, and at most a day after now, %s"
+		return fieldError("event_time_ms", c.EventTime, want, m.describeNow())
 	}
 	// An event may arrive after the end that it sets, and so may a line of an old export.
 	mustLast := !c.AllowsEnded && c.EventTime == 0
@@ -209,7 +211,7 @@ func (c *KeyChange) checkInstants(now clock.Millis) (err error) {
 		endsTooEarly := mustLast && hasEnded(end, now)
 		isImplausible := endsTooEarly || IsInSeconds(end, now)
 		if c.Fields&fields != 0 && isImplausible {
-			err = fieldError(name, end, "a Unix time in milliseconds that is later than now, %d", now)
+			err = fieldError(name, end, "a Unix time in milliseconds that is later than now, %s", m.describeNow())
 		}
 	}
 	check(FieldPlan|FieldPlanExpiry, "plan_expires_at_ms", c.Record.PlanExpiresAt)
@@ -218,5 +220,5 @@ func (c *KeyChange) checkInstants(now clock.Millis) (err error) {
 	for _, w := range c.Record.Windows {
 		check(FieldWindows, "expires_at_ms", w.ExpiresAt)
 	}
-	return cmp.Or(err, c.checkPeriod(now))
+	return cmp.Or(err, c.checkPeriod(m))
 }

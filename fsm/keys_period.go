@@ -128,9 +128,9 @@ func (c *KeyChange) setsPeriod() bool {
 	return c.Fields&FieldPeriod != 0 && c.Record.period() != escrow.BillingPeriod{}
 }
 
-// checkPeriod returns an error if the change sets a period that is incomplete, or implausible at now.
-func (c *KeyChange) checkPeriod(now clock.Millis) error {
-	switch start, end := c.Record.PeriodStart, c.Record.PeriodEnd; {
+// checkPeriod returns an error if the change sets a period that is incomplete, or implausible on the clock of m.
+func (c *KeyChange) checkPeriod(m *Machine) error {
+	switch start, end, now := c.Record.PeriodStart, c.Record.PeriodEnd, m.now; {
 	case !c.setsPeriod():
 	case start == 0:
 		return fieldError("period_start_ms", start, "the start of the period, together with its end")
@@ -139,8 +139,8 @@ func (c *KeyChange) checkPeriod(now clock.Millis) error {
 	case IsInSeconds(start, now):
 		return fieldError("period_start_ms", start, "a Unix time in milliseconds, not seconds")
 	case start > now+maxPeriodLead:
-		return fieldError("period_start_ms", start, "the start of the current period, at most 5 minutes after now, %d; "+
-			"set a later period when it has begun", now)
+		return fieldError("period_start_ms", start, "the start of the current period, at most 5 minutes after now, %s; "+
+			"set a later period when it has begun", m.describeNow())
 	case end <= start || end-start > maxPeriodLength:
 		return fieldError("period_end_ms", end, "a Unix time in milliseconds after period_start_ms, %d, and within 100 years of it", start)
 	}

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -125,15 +124,16 @@ func (u *recordUpdate) pack() storedKeyRecord {
 	return r
 }
 
-// addChange applies a valid change to u at now, and returns the parts that it has ignored. After an error, u is invalid.
-func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (IgnoredChange, error) {
+// addChange applies a valid change to u on the clock of m, and returns the parts that it has ignored. After an error, u is invalid.
+func (u *recordUpdate) addChange(requested *KeyChange, m *Machine) (IgnoredChange, error) {
+	now := m.now
 	p, c, digest := u.policy, requested.resolve(u.policy, now), requested.digest()
 	if c.setsPeriod() && !p.HasBillingPeriods() { // See checkPeriodPolicies.
 		c.Fields &^= FieldPeriod
 	}
 	ignored := u.events.findIgnored(&c, digest, &u.after)
 	ignored.removeFrom(&c)
-	if err := cmp.Or(requested.checkInstants(now), c.checkSuits(p)); err != nil {
+	if err := cmp.Or(requested.checkInstants(m), c.checkSuits(p)); err != nil {
 		return ignored, err
 	}
 	r := c.applyTo(p, u.after)
@@ -240,7 +240,7 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 			byKey[id] = &recordUpdate{policy: p, key: id.Key, before: r, after: r, eventsBefore: events, events: events}
 			all = append(all, byKey[id])
 		}
-		x, err := byKey[id].addChange(&c.Changes[i], now)
+		x, err := byKey[id].addChange(&c.Changes[i], ops.m)
 		if err != nil {
 			return nil, nil, c.ErrorAt(i, err)
 		}

@@ -123,6 +123,23 @@ func (r *reader) settings() Settings {
 	return s
 }
 
+// These kinds of alarm say that the cluster clock is ahead of the wall clocks, or behind them.
+const (
+	AlarmClock     = "clock"
+	AlarmClockJump = "clock-jump"
+)
+
+// describeNow returns the cluster clock for a refusal that compares a caller's time with it. While a clock alarm is raised, the caller's
+// time may be the right one.
+func (m *Machine) describeNow() string {
+	for _, a := range m.alarms {
+		if a.Kind == AlarmClock || a.Kind == AlarmClockJump {
+			return fmt.Sprintf("%d (the alarm %s is raised, so this time may be wrong: run tkcoord doctor)", m.now, a.Kind)
+		}
+	}
+	return fmt.Sprint(m.now)
+}
+
 // Alarm is the command that raises or clears an alarm. An alarm is identified by its Kind and Node.
 type Alarm struct {
 	Kind string // such as "digest" or "clock"

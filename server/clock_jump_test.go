@@ -1,7 +1,9 @@
 package server_test
 
 import (
+	"fmt"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -19,7 +21,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-const tenDays = 240 * time.Hour
+// A lone voter, and a cluster at its start, follow a wall clock that is sixDays ahead, and not one that is tenDays ahead.
+const sixDays, tenDays = 6 * 24 * time.Hour, 10 * 24 * time.Hour
 
 // A clockTest is a cluster whose clocks the test moves.
 type clockTest struct {
@@ -203,8 +206,8 @@ func TestSmallClockJumpsAddUp(t *testing.T) {
 
 func TestClockFollowsDowntime(t *testing.T) {
 	runClockTest(t, 3, func(c *clockTest) {
-		c.restartAll(tenDays)
-		c.want(tenDays)
+		c.restartAll(sixDays)
+		c.want(sixDays)
 
 		// One node keeps running while the quorum is lost.
 		c.cluster.Nodes[0].Kill()
@@ -215,10 +218,47 @@ func TestClockFollowsDowntime(t *testing.T) {
 		c.cluster.Nodes[0].Start()
 		c.cluster.Nodes[1].Start()
 		time.Sleep(10 * time.Second)
-		c.want(2 * tenDays)
+		c.want(sixDays + tenDays)
 
 		c.jump(tenDays)
-		c.want(2*tenDays, transport.AlarmClockJump)
+		c.want(sixDays+tenDays, transport.AlarmClockJump)
+	})
+}
+
+func TestStartAfterMoreThanAWeekNeedsAnOperator(t *testing.T) {
+	for _, nodes := range []int{1, 3} {
+		t.Run(fmt.Sprint(nodes, " nodes"), func(t *testing.T) {
+			runClockTest(t, nodes, func(c *clockTest) {
+				c.admitted(2)
+				c.restartAll(tenDays)
+				c.want(0, transport.AlarmClockJump)
+				if got := c.admitted(5); got != 1 {
+					c.Errorf("%d more requests were admitted on the old day, want 1", got)
+				}
+				const advice = "10 days after the cluster last ran"
+				if report := fmt.Sprint(c.cluster.Leader().Server().Services().Health()); !strings.Contains(report, advice) {
+					c.Errorf("the conditions are %s, want %q among them", report, advice)
+				}
+				if err := c.accept(tenDays); err != nil {
+					c.Fatal(err)
+				}
+				c.want(tenDays)
+			})
+		})
+	}
+}
+
+func TestCorrectedClocksEndTheAlarmOfAStart(t *testing.T) {
+	runClockTest(t, 3, func(c *clockTest) {
+		c.restartAll(2*time.Hour + tenDays)
+		c.want(0, transport.AlarmClockJump)
+		c.restartAll(-tenDays)
+		c.want(2 * time.Hour)
+
+		// A restart still does not accept a jump that the running cluster has refused.
+		c.jump(2 * time.Hour)
+		c.restartAll(0)
+		c.want(2*time.Hour, transport.AlarmClockJump)
 	})
 }
 

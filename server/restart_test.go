@@ -3,6 +3,7 @@ package server_test
 import (
 	"context"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
@@ -36,7 +38,7 @@ func (c *clockTest) restartLoneVoter(stop func(*testcluster.Node), wallChange ti
 // its clock. Its first decision is made on the right day.
 func TestLoneVoterDecidesAtOnce(t *testing.T) {
 	for way, stop := range waysToStop {
-		for downtime, wantAdmitted := range map[time.Duration]int{0: 1, 3 * time.Second: 1, month: 3} {
+		for downtime, wantAdmitted := range map[time.Duration]int{0: 1, 3 * time.Second: 1, sixDays: 3} {
 			t.Run(fmt.Sprint(way, " for ", downtime), func(t *testing.T) {
 				runClockTest(t, 1, func(c *clockTest) {
 					c.admitted(2)
@@ -70,7 +72,7 @@ func TestBrieflyWrongWallClockIsIgnored(t *testing.T) {
 		"lone voter starts years ahead":  {1, true, 55 * year, 3500 * time.Millisecond},
 		"lone voter starts years behind": {1, true, -20 * year, 3500 * time.Millisecond},
 		"lone voter is running":          {1, false, 10 * time.Minute, 3500 * time.Millisecond},
-		"three voters start":             {3, true, tenDays, 5 * time.Second},
+		"three voters start":             {3, true, sixDays, 5 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runClockTest(t, tt.nodes, func(c *clockTest) {
@@ -112,13 +114,60 @@ func TestLoneVoterWithWrongWallClock(t *testing.T) {
 		c.jump(-tenDays)
 
 		// A jump right after the start is refused like any other.
-		c.restartLoneVoter(kill, month)
+		c.restartLoneVoter(kill, sixDays)
 		c.jump(tenDays)
-		c.want(month, transport.AlarmClockJump)
+		c.want(sixDays, transport.AlarmClockJump)
 		c.jump(-tenDays)
+		c.want(sixDays)
+	})
+}
 
-		c.restartLoneVoter(kill, year)
-		c.want(month + year)
+// The machine boots with the time at which it went down, and NTP corrects that later.
+func TestLoneVoterFollowsACorrectedClock(t *testing.T) {
+	runClockTest(t, 1, func(c *clockTest) {
+		c.admitted(3)
+		c.restartLoneVoter((*testcluster.Node).Kill, 0)
+		c.jump(sixDays)
+		c.want(sixDays)
+		if got := c.admitted(5); got != 3 {
+			c.Errorf("%d requests were admitted on the new day, want 3", got)
+		}
+
+		// The step does not count as a jump once the cluster has grown.
+		c.jump(30*time.Minute + 30*time.Second)
+		c.cluster.AddNode()
+		c.cluster.AddNode()
+		c.jump(time.Minute)
+		c.want(sixDays + 31*time.Minute + 30*time.Second)
+	})
+}
+
+func TestBootWithAClockWeeksAheadLosesNothing(t *testing.T) {
+	runClockTest(t, 1, func(c *clockTest) {
+		const ahead = 40 * 24 * time.Hour
+		block := func(until time.Time) error {
+			change := &tkcoordv1.KeyChange{Key: "eve", Record: &tkcoordv1.KeyRecord{Blocked: true, BlockedUntilMs: until.UnixMilli()}}
+			_, err := tkcoordv1.NewKeysClient(c.cluster.Leader().Conn()).SetKeys(c.Context(),
+				&tkcoordv1.SetKeysRequest{Policy: "daily", Changes: []*tkcoordv1.KeyChange{change}})
+			return err
+		}
+		c.admitted(2)
+		if err := block(time.Now().Add(month)); err != nil {
+			c.Fatal(err)
+		}
+		if err := block(time.Now().Add(-time.Hour)); err == nil || strings.Contains(err.Error(), "alarm") {
+			c.Errorf("a block that has ended: got %v, want a refusal that names no alarm", err)
+		}
+		c.restartLoneVoter((*testcluster.Node).Kill, ahead)
+		time.Sleep(8 * time.Second)
+		if err := block(time.Now().Add(-time.Hour)); !strings.Contains(fmt.Sprint(err), "the alarm clock-jump is raised") {
+			c.Errorf("got %v, want a refusal that names the alarm", err)
+		}
+		c.jump(-ahead)
+		c.want(0)
+		if got := c.admitted(5); got != 1 || c.cluster.NewEdge().Limiter("daily").Allow(c.Context(), "eve", 1) {
+			c.Errorf("%d more requests were admitted on the same day, want 1 and none of the blocked key", got)
+		}
 	})
 }
 
@@ -126,7 +175,7 @@ func TestLoneVoterWithWrongWallClock(t *testing.T) {
 // spend the credits of the old one.
 func TestLoneVoterKeepsLeasesWithAnyWallClock(t *testing.T) {
 	const limit, batch = 1000, 500
-	for _, wallChange := range []time.Duration{-year, 0, 2 * time.Second, 25 * time.Hour, month, 55 * year} {
+	for _, wallChange := range []time.Duration{-year, 0, 2 * time.Second, 25 * time.Hour, sixDays, month, 55 * year} {
 		t.Run(wallChange.String(), func(t *testing.T) {
 			runClockTest(t, 1, func(c *clockTest) {
 				c.cluster.ApplyPolicies(fmt.Sprintf("version: 2\npolicies:\n  daily: {limit: 3, period: day}\n"+

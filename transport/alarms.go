@@ -15,10 +15,10 @@ const (
 	AlarmDigest = "digest"
 	// AlarmClock means that the cluster clock is more than 5 s ahead of the voters' median wall
 	// clock.
-	AlarmClock = "clock"
-	// AlarmClockJump means that the voters' wall clocks have jumped ahead by more than MaxClockJump,
+	AlarmClock = fsm.AlarmClock
+	// AlarmClockJump means that the voters' wall clocks are further ahead than MaxClockJump or MaxDowntime allows,
 	// and that the cluster clock does not follow them until Node.AcceptClock is called.
-	AlarmClockJump = "clock-jump"
+	AlarmClockJump = fsm.AlarmClockJump
 	// AlarmNameConflict means that another cluster has the same name as this one.
 	AlarmNameConflict = "name-conflict"
 	// AlarmSnapshot means that the leader's newest snapshot could not be restored.

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -19,7 +21,10 @@ import (
 //   - A process that starts takes the reference time from the leader, so the reference time
 //     survives elections and rolling restarts.
 //   - If no voter has a reference time, the whole cluster was down, and only the wall clocks can
-//     tell for how long. The leader then follows them, unless AlarmClockJump is already raised.
+//     tell for how long. The leader then follows them by up to MaxDowntime, unless AlarmClockJump
+//     is already raised for a jump during an earlier run.
+//   - A lone voter always follows its wall clock by up to MaxDowntime. It cannot tell whether the
+//     clock was wrong at its start or is wrong now, and it must recover without an operator.
 //
 // docs/decisions/cluster-clock.md gives the reasons.
 
@@ -27,6 +32,9 @@ const (
 	// MaxClockJump is how far the voters' median wall clock may be ahead of the reference time
 	// before the leader stops following it and raises AlarmClockJump.
 	MaxClockJump clock.Millis = 30 * 60_000
+	// MaxDowntime is how far the wall clocks may be ahead of the cluster clock at the start of a cluster, or
+	// at a lone voter, before the leader raises AlarmClockJump instead of following them.
+	MaxDowntime clock.Millis = 7 * 24 * 3_600_000
 	// referenceCorrection is how many ms per second a reference time moves towards the cluster
 	// clock. Steps therefore add up: the leader follows about MaxClockJump of them per day.
 	referenceCorrection clock.Millis = 20
@@ -84,16 +92,21 @@ func (c *ClusterClock) raiseReference(now clock.Millis) {
 }
 
 // limitLag returns how much of lag, the cluster clock's lag behind the voters' median wall clock,
-// the leader may correct. jumped is true if the wall clocks must not be followed. alarmed says
-// whether AlarmClockJump is raised.
-func (c *ClusterClock) limitLag(lag clock.Millis, alarmed bool) (_ clock.Millis, jumped bool) {
+// the leader may correct. jumped is true if the wall clocks must not be followed. hadJumped says
+// whether AlarmClockJump was raised while the cluster was running.
+func (c *ClusterClock) limitLag(lag clock.Millis, hadJumped, isLoneVoter bool) (_ clock.Millis, jumped bool) {
 	now, reference := c.Now(), c.reference()
 	switch {
 	case reference == 0 && max(lag, -lag) <= MaxClockJump:
 		c.raiseReference(now + max(0, lag))
-	case reference == 0 && alarmed && lag > 0:
-		return 0, true
-	case reference != 0 && lag > stepThreshold && now+lag > reference+MaxClockJump:
+	case isLoneVoter:
+		jumped = lag > MaxDowntime
+	case reference == 0:
+		jumped = lag > MaxDowntime || (hadJumped && lag > 0)
+	default:
+		jumped = lag > stepThreshold && now+lag > reference+MaxClockJump
+	}
+	if jumped {
 		// The cluster clock still has to make up for the time during which there was no leader.
 		return max(0, reference-now), true
 	}
@@ -111,24 +124,45 @@ func (n *Node) measureLag(ctx context.Context) (clock.Millis, bool) {
 	for _, voter := range n.lastVoterStats() {
 		n.clock.raiseReference(voter.Reference)
 	}
-	allowed, jumped := n.clock.limitLag(lag, n.hasAlarm(AlarmClockJump, ""))
+	hadJumped := slices.ContainsFunc(n.replica.Notice().Alarms, func(a fsm.RaisedAlarm) bool {
+		return a.Kind == AlarmClockJump && !strings.HasPrefix(a.Detail, longDowntimeText)
+	})
+	allowed, jumped := n.clock.limitLag(lag, hadJumped, n.IsLoneVoter())
 	n.updateClockJumpAlarm(ctx, jumped, lag)
 	return allowed, true
 }
 
+// longDowntimeText begins the detail of an AlarmClockJump that a start has raised. The clocks may be right or wrong then, and any
+// lag up to MaxDowntime is still plausible.
+const longDowntimeText = "the wall clock shows "
+
+// describeClockJump says why the cluster clock does not follow wall clocks that are lag ahead of it, and what to do.
+func (n *Node) describeClockJump(lag clock.Millis) string {
+	now := n.clock.Now()
+	if isAfterStart := n.clock.reference() == 0; isAfterStart && lag > MaxDowntime {
+		const day = 24 * 3_600_000
+		return longDowntimeText + fmt.Sprintf("%s, which is %d days after the cluster last ran, so the cluster clock continues from %s. "+
+			"If the wall clock is wrong, correct it. If the cluster was really down for that long, run: tkcoord operator accept-clock",
+			formatInstant(now+lag), lag/day, formatInstant(now))
+	}
+	return fmt.Sprintf("the voters' wall clocks have jumped to %s, and the cluster clock does not follow them. "+
+		"If they are wrong, correct them. If they are right, run: tkcoord operator accept-clock", formatInstant(now+lag))
+}
+
 // updateClockJumpAlarm raises AlarmClockJump if jumped is true, and clears the alarm otherwise.
 func (n *Node) updateClockJumpAlarm(ctx context.Context, jumped bool, lag clock.Millis) {
+	a := fsm.Alarm{Kind: AlarmClockJump, Clear: !jumped}
+	if jumped {
+		a.Detail = n.describeClockJump(lag)
+	}
+	// A node that starts with the alarm raised says so too.
+	if wasLogged := n.hasLoggedClockJump.Swap(jumped); jumped && !wasLogged {
+		n.log.Error("wall clocks have jumped ahead", "detail", a.Detail, "ahead_ms", int64(lag))
+	}
 	if jumped == n.hasAlarm(AlarmClockJump, "") {
 		return
 	}
-	a := fsm.Alarm{Kind: AlarmClockJump, Clear: !jumped}
-	if jumped {
-		wall := formatInstant(n.clock.Now() + lag)
-		a.Detail = fmt.Sprintf("the voters' wall clocks have jumped to %s, and the cluster clock does not follow them. "+
-			"If they are wrong, correct them. If they are right, run: tkcoord operator accept-clock", wall)
-		n.log.Error("wall clocks have jumped ahead: correct them, or run tkcoord operator accept-clock",
-			"wall", wall, "ahead_ms", int64(lag))
-	} else {
+	if !jumped {
 		n.log.Info("cluster clock follows the wall clocks again")
 	}
 	if _, err := n.Propose(ctx, a); err != nil && ctx.Err() == nil {

@@ -121,7 +121,7 @@ const idleStepThreshold clock.Millis = 50
 // stepRounds is the number of consecutive measurements that must find the cluster clock late before
 // the leader steps it, by the smallest of the measured lags. A step cannot be undone: in one test,
 // wall clocks that were wrong for two seconds put a cluster 55 years ahead. The exception is
-// the start of a lone voter; see Node.isOwnDowntime.
+// the start of a lone voter; see Node.isAfterOwnDowntime.
 const stepRounds = 5
 
 // steer makes the cluster clock follow the voters' median wall clock until ctx ends. Once per
@@ -137,7 +137,7 @@ func (c *ClusterClock) steer(
 	every time.Duration,
 	median func() (clock.Millis, bool),
 	idle func() bool,
-	isDowntime func(lag clock.Millis) bool,
+	isDowntime func() bool,
 	step func(context.Context, clock.Millis),
 	onAhead func(clock.Millis),
 ) error {
@@ -152,7 +152,7 @@ func (c *ClusterClock) steer(
 			late = nil
 		}
 		switch {
-		case len(late) == stepRounds, len(late) > 0 && isDowntime(lag):
+		case len(late) == stepRounds, len(late) > 0 && isDowntime():
 			step(ctx, c.Now()+slices.Min(late))
 		case ok:
 			c.slew(lag)

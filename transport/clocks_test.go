@@ -75,7 +75,7 @@ func steering(t *testing.T, f func(c *testClock, run func(time.Duration), did *s
 			ended <- c.steer(ctx, time.Second,
 				func() (clock.Millis, bool) { return c.WallOffset(), !did.silent.Load() },
 				did.idle.Load,
-				func(clock.Millis) bool { return false },
+				func() bool { return false },
 				func(_ context.Context, to clock.Millis) {
 					did.steps.Add(1)
 					if !did.failing.Load() {

@@ -140,7 +140,7 @@ func (n *Node) steerClock(ctx context.Context) error {
 			n.replica.Query(func(m *fsm.Machine) { idle = m.Idle() })
 			return idle
 		},
-		n.isOwnDowntime,
+		n.isAfterOwnDowntime,
 		func(ctx context.Context, to clock.Millis) {
 			level, now := slog.LevelWarn, n.clock.Now()
 			if to-now <= stepThreshold {
@@ -150,7 +150,8 @@ func (n *Node) steerClock(ctx context.Context) error {
 			applied, err := n.Propose(ctx, fsm.Step{To: to})
 			if err := errors.Join(err, applied.Err); err == nil {
 				n.lag.Add(int64(now - to))
-				if n.clock.reference() == 0 { // The step has made up for a long outage. Any further lag is a jump.
+				// A step after a long outage, or by a lone voter, is not bounded by the reference time, which must follow it.
+				if n.clock.reference() == 0 || n.IsLoneVoter() {
 					n.clock.raiseReference(to)
 				}
 				n.finishClockCatchUp()

@@ -4,19 +4,12 @@ import (
 	"context"
 
 	"github.com/hashicorp/raft"
-
-	"github.com/tkcoord/tkcoord/clock"
 )
 
 // A lone voter is the only voter of its cluster. No other node decides requests while it restarts, so
 // it skips the two waits of a starting cluster: Raft's timeout before the election, and the repeated
 // measurements before the clock step. Neither wait is needed for the guarantees; see "A lone voter"
 // in docs/proofs/leases.md.
-
-// maxPlausibleDowntime is the largest lag of the cluster clock that a lone voter attributes to its own
-// downtime after a single measurement. A larger lag is more likely a wall clock that has not been set
-// yet, and needs stepRounds measurements like the lag of any other cluster.
-const maxPlausibleDowntime clock.Millis = 90 * 24 * 3_600_000
 
 // IsLoneVoter reports whether this node is the only voter in its latest Raft configuration.
 func (n *Node) IsLoneVoter() bool {
@@ -44,8 +37,5 @@ func (n *Node) electLoneVoter(ctx context.Context) error {
 	return nil
 }
 
-// isOwnDowntime reports whether this node is a lone voter that has not made up for its downtime yet,
-// and lag, by which the cluster clock is behind the wall clock, can be that downtime.
-func (n *Node) isOwnDowntime(lag clock.Millis) bool {
-	return n.IsClockBehind() && lag <= maxPlausibleDowntime && n.IsLoneVoter()
-}
+// isAfterOwnDowntime reports whether this node is a lone voter that has not made up for its downtime yet.
+func (n *Node) isAfterOwnDowntime() bool { return n.IsClockBehind() && n.IsLoneVoter() }

@@ -193,6 +193,7 @@ type Node struct {
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
 	lag                atomic.Int64  // ms of cluster clock lag behind the voters' median, as last measured as leader
 	closed             atomic.Bool
+	hasLoggedClockJump atomic.Bool                   // the latest measurement of the lag has found a jump
 	outvoted           atomic.Bool                   // the cluster is no region, and at least half of its live nodes have no --parent
 	unreachedSince     atomic.Pointer[time.Time]     // since when other nodes reach the parent and this one does not, or nil
 	leaderlessSince    atomic.Pointer[time.Time]     // since when caughtUp has been false, or nil
