@@ -101,12 +101,8 @@ func (x *Case) mayDenyAsHome(client string, c *history.Denial) bool {
 	if !isOwnClient || c.Reason != strategy.ReasonLeasedElsewhere.String() {
 		return false
 	}
-	return slices.ContainsFunc(x.Replayed.Public, func(e *publicEffect) bool {
-		if e.delegation == 0 || e.at > c.First || e.at < c.Began.Add(-denialLifetime) {
-			return false
-		}
-		signature := commandSignature(e.cmd)
-		return signature.policy == c.Policy && signature.keys == c.Budget.Key
+	return slices.ContainsFunc(x.Replayed.oracle.homes.stays[c.Budget], func(s homeStay) bool {
+		return s.from <= c.First && c.Began.Add(-denialLifetime) <= s.to
 	})
 }
 

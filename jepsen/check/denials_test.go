@@ -194,24 +194,24 @@ func TestDenialAsHome(t *testing.T) {
 	const second = history.Time(time.Second)
 	for name, c := range map[string]struct {
 		client, key, reason string
-		age                 history.Time
-		delegation          uint64
+		at                  history.Time
 		want                bool
 	}{
-		"the key was just at home": {"us-e1", "a", "LEASED_ELSEWHERE", second / 10, 58, true},
-		"another site's client":    {"eu-e1", "a", "LEASED_ELSEWHERE", second / 10, 58, false},
-		"another key":              {"us-e1", "b", "LEASED_ELSEWHERE", second / 10, 58, false},
-		"another reason":           {"us-e1", "a", "LIMIT", second / 10, 58, false},
-		"too long ago":             {"us-e1", "a", "LEASED_ELSEWHERE", 2 * second, 58, false},
-		"paid from an escrow":      {"us-e1", "a", "LEASED_ELSEWHERE", second / 10, 0, false},
+		"the key is at home":       {"us-e1", "a", "LEASED_ELSEWHERE", 2 * second, true},
+		"the key was just at home": {"us-e1", "a", "LEASED_ELSEWHERE", 3*second + second/10, true},
+		"another site's client":    {"eu-e1", "a", "LEASED_ELSEWHERE", 2 * second, false},
+		"another key":              {"us-e1", "b", "LEASED_ELSEWHERE", 2 * second, false},
+		"another reason":           {"us-e1", "a", "LIMIT", 2 * second, false},
+		"too long ago":             {"us-e1", "a", "LEASED_ELSEWHERE", 5 * second, false},
+		"not at home yet":          {"us-e1", "a", "LEASED_ELSEWHERE", second / 2, false},
 	} {
-		region := &Case{
-			History:  history.History{{}},
-			Replayed: &ReplayedLog{Public: []*publicEffect{{cmd: &loggedDebit{"p", "a", 1}, delegation: c.delegation}}},
-		}
+		// The home decides no request for the key during its stay.
+		region := &Case{History: history.History{{}}, Replayed: &ReplayedLog{oracle: newOracle()}}
+		region.Replayed.oracle.homes.followStay(history.Budget{Policy: "p", Key: "a"}, true, second)
+		region.Replayed.oracle.homes.followStay(history.Budget{Policy: "p", Key: "a"}, false, 3*second)
 		region.History[0].Client = "us-e1"
 		denial := &history.Denial{
-			Budget: history.Budget{Policy: "p", Key: c.key}, Denied: history.Denied{Reason: c.reason, Began: c.age, First: c.age},
+			Budget: history.Budget{Policy: "p", Key: c.key}, Denied: history.Denied{Reason: c.reason, Began: c.at, First: c.at},
 		}
 		if got := region.mayDenyAsHome(c.client, denial); got != c.want {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)

@@ -54,8 +54,11 @@ func newOracle() *oracle {
 		latest: make(map[history.Budget]*Window),
 		slots:  newSlotOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
 		recalls: recallOracle{sessions: make(map[string]sessionRecord)}, changed: make(map[string]bool),
-		keys:  keyOracle{records: make(map[history.Budget]keyRecord)},
-		homes: homeOracle{active: make(map[history.Budget]uint64), hiddenUntil: make(map[history.Budget]clock.Millis)},
+		keys: keyOracle{records: make(map[history.Budget]keyRecord)},
+		homes: homeOracle{
+			active: make(map[history.Budget]uint64), hiddenUntil: make(map[history.Budget]clock.Millis),
+			stays: make(map[history.Budget][]homeStay),
+		},
 		terms: make(map[WindowID]*Window), openTerms: make(map[WindowID]*Window),
 		tickets: ticketOracle{live: make(map[string]*liveTicket), usedKeys: make(map[string]bool)},
 	}

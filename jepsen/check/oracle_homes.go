@@ -21,9 +21,14 @@ type homeOracle struct {
 	// hiddenUntil has, for each key that was ever delegated, the end of the last window in which it was.
 	// It is 0 under a strategy without fixed windows.
 	hiddenUntil map[history.Budget]clock.Millis
+	// stays has, in the log of a region, the times during which each key was at home there, oldest first.
+	stays map[history.Budget][]homeStay
 	// timeBefore is the time of a home's keys before the current entry, on the root's clock.
 	timeBefore clock.Millis
 }
+
+// A homeStay lasts from the entry that has brought a key to its home until the one that has returned it, or until history.Never.
+type homeStay struct{ from, to history.Time }
 
 // unknownDelegation is the index of a delegation that was made in a gap of the log.
 const unknownDelegation = 1<<64 - 1
@@ -64,12 +69,24 @@ func (n *replayer) findDelegation(budget history.Budget) uint64 {
 
 // followReturns ends the delegations that the current entry has ended. It asks the state machine, because
 // no message tells when the root writes off the keys of a lost region.
-func (n *replayer) followReturns() {
+func (n *replayer) followReturns(at history.Time) {
 	for budget, index := range n.oracle.homes.active {
+		n.oracle.homes.followStay(budget, n.machine.IsHomeOf(budget.Policy, budget.Key), at)
 		if !n.isDelegated(budget) {
 			n.noteDelegation(budget, index)
 			delete(n.oracle.homes.active, budget)
 		}
+	}
+}
+
+// followStay begins or ends the stay of a key, if the entry of the given time has changed whether the key is at home.
+func (h *homeOracle) followStay(budget history.Budget, isAtHome bool, at history.Time) {
+	stays := h.stays[budget]
+	switch wasAtHome := len(stays) > 0 && stays[len(stays)-1].to == history.Never; {
+	case isAtHome && !wasAtHome:
+		h.stays[budget] = append(stays, homeStay{at, history.Never})
+	case wasAtHome && !isAtHome:
+		stays[len(stays)-1].to = at
 	}
 }
 

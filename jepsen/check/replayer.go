@@ -153,7 +153,7 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 		}
 	}
 	n.oracle.followWriteOffs(n.machine)
-	n.followReturns()
+	n.followReturns(at.At)
 	n.checkState(out.Stepped || len(out.ChangedPolicies) > 0, at)
 	n.oracle.sharers.applied(n.machine, &out, at)
 	n.replayPeeks(e.Index)
