@@ -121,6 +121,14 @@ func IsVoid(entry []byte, term uint64) bool {
 	return namesTerm && proposedTerm != term && hasValidChecksum(entry)
 }
 
+// EntryChecksum returns the checksum at the end of an entry, without verifying it. It returns 0 if the entry is too short to have one.
+func EntryChecksum(entry []byte) uint32 {
+	if len(entry) < crc32.Size {
+		return 0
+	}
+	return binary.LittleEndian.Uint32(entry[len(entry)-crc32.Size:])
+}
+
 // hasValidChecksum reports whether the checksum at the end of an entry matches its contents.
 func hasValidChecksum(e []byte) bool {
 	n := len(e) - 4

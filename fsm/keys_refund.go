@@ -1,8 +1,6 @@
 package fsm
 
 import (
-	"slices"
-
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
@@ -61,7 +59,7 @@ func (c *charging) timeInBillingPeriod(owner int) clock.Millis {
 }
 
 // windowsOfCharge returns the windows, under the policy p and its further windows, in which a charge of the key k at chargedAt counts.
-// It fails with a FieldError if that time has not come yet, or if the charge is lost and may yet be repaired.
+// It fails with a FieldError if that time has not come yet.
 func (ops Keys) windowsOfCharge(p *policyState, k *resolvedKey, chargedAt clock.Millis) (found adjustedWindows, _ error) {
 	now := ops.m.now
 	isFuture := chargedAt > now+maxChargeLead
@@ -80,12 +78,8 @@ func (ops Keys) windowsOfCharge(p *policyState, k *resolvedKey, chargedAt clock.
 		}
 	}
 	if isFuture {
-		return found, fieldError("charged_at_ms", chargedAt, "the charged_at_ms of the charge's decision, which is not after now, %d", now)
-	}
-	if len(found.open) > 0 && ops.m.awaitsRepair(p, chargedAt) {
-		const want = "a charge that the cluster still has; a recovery has lost the charges of that time, so repeat this refund when " +
-			"policy %q has been repaired and reopened"
-		return found, fieldError("charged_at_ms", chargedAt, want, p.Name)
+		const want = "the charged_at_ms of the charge's decision, which is not after now, %s"
+		return found, fieldError("charged_at_ms", chargedAt, want, ops.m.describeNow())
 	}
 	return found, nil
 }
@@ -100,23 +94,7 @@ func (ops Keys) refundableTimes(p *policyState, k *resolvedKey, chargedAt clock.
 	case !p.hasCounter() || p.NeverResets():
 		return escrow.Window{End: Forever}
 	}
-	w := ops.currentWindow(p, k)
-	// A renewal that a recovery has lost is repeated late, and the repair counts the lost charges since its start in its period.
-	if p.Cadence.BillingPeriods && ops.m.hasLostCharges(chargedAt) {
-		w.Start = min(w.Start, p.windowAt(k.limit.period, ops.m.now).Start)
-	}
-	return w
-}
-
-// awaitsRepair reports whether a recovery has lost the charges of the given time, and the policy p is still on hold. A refund would
-// then take other units, and use up its reference.
-func (m *Machine) awaitsRepair(p *policyState, chargedAt clock.Millis) bool {
-	return p.isOnHold(nil, m.now) && m.hasLostCharges(chargedAt)
-}
-
-// hasLostCharges reports whether a recovery has lost the charges of the given time.
-func (m *Machine) hasLostCharges(at clock.Millis) bool {
-	return slices.ContainsFunc(m.gaps, func(g Gap) bool { return g.Reason == GapRecovery && g.Start < at && at < g.End })
+	return ops.currentWindow(p, k)
 }
 
 // guessTimeOfCharge returns the time of the charge that an Envoy refunds with c, or 0 for the current windows. An Envoy cannot name that

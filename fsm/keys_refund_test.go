@@ -148,32 +148,6 @@ func TestRefundSkipsAWindowThatWasAddedLater(t *testing.T) {
 	}
 }
 
-func TestRefundOfALostChargeAwaitsTheRepair(t *testing.T) {
-	j := newSubscriber(t, "", dayMillis)
-	j.charge(Part{Cost: 50})
-	lost := refundOf("job", 30, int64(j.now+1000))
-	j.must(Recover{Generation: 1 << 40, To: j.now + oneHour})
-	j.now += oneHour
-	if err := j.apply(lost).Results[0].Err; !strings.Contains(fmt.Sprint(err), "a recovery has lost") {
-		t.Errorf("during the hold: %v", err)
-	}
-	j.must(Reopen{All: true})
-	j.wantAdjusted(lost, Adjusted{Amount: 30})
-}
-
-// A recovery loses a renewal and a later charge. The operator repeats the renewal, and the repair counts the charge in its period.
-func TestRefundOfALostChargeFollowsALostRenewal(t *testing.T) {
-	j := newSubscriber(t, "", dayMillis)
-	j.charge(Part{Cost: 50})
-	renewedAt := j.now + 2*periodTolerance
-	j.must(Recover{Generation: 1 << 40, To: j.now + oneHour})
-	j.now += oneHour + 1000
-	j.must(subscription(renewedAt, renewedAt+30*dayMillis, 0, "p"))
-	j.must(Reopen{All: true})
-	j.charge(Part{Cost: 30})
-	j.wantAdjusted(refundOf("job", 30, int64(renewedAt+1000)), Adjusted{Amount: 30})
-}
-
 func TestRefundWaitsForTheReportsOfAnEndedPeriod(t *testing.T) {
 	j := newAssumingJournal(t, "  p: {"+largeQuota+"}")
 	j.now = in2027(2, 1, 0) - 1000

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/server/service"
@@ -57,6 +58,8 @@ type Config struct {
 
 	// Journal says where the node writes its journal, if anywhere.
 	Journal journal.Config
+	// Backups says where the node keeps continuous backups, if anywhere.
+	Backups backup.Config
 
 	// Fail says how checks are answered while the cluster cannot decide them.
 	Fail service.FailMode

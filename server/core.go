@@ -42,7 +42,7 @@ func (s *Server) openCore() error {
 		Node: s.node, Catalog: s.catalog, Router: s.router, Parent: parent, Log: s.log,
 		Gate: s.guard.Gate(), Waiters: pools.Waiters, Scans: pools.Scans, MonitorStreams: pools.MonitorStreams, Fail: s.cfg.Fail,
 		TLS: s.cfg.GRPCTLS, Callers: s.cfg.Callers, IsAuthDisabled: s.guard.IsAuthDisabled(), DrainReplaced: s.guard.DrainReplaced,
-		Files: s.cfg.Files, PolicyFile: s.cfg.PolicyFile, Journal: s.journal,
+		Files: s.cfg.Files, PolicyFile: s.cfg.PolicyFile, Journal: s.journal, JournalRecord: s.journalRecord, Backups: s.backups,
 		Hub: s.hub, Recorder: s.recorder, Monitor: s.cfg.Monitor, MonitorSecrets: s.cfg.MonitorSecrets,
 	})
 	return nil

@@ -7,6 +7,7 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/journal"
 )
 
@@ -15,7 +16,11 @@ func (s *Server) startJournal() error {
 	if s.journal == nil {
 		return nil
 	}
-	if err := s.journal.Start(); err != nil {
+	var logEnd fsm.JournalPosition
+	if s.node.IsLoneVoter() {
+		logEnd = s.node.StoredLog()
+	}
+	if err := s.journal.Start(logEnd); err != nil {
 		return fmt.Errorf("--journal: %w", err)
 	}
 	return nil
@@ -28,7 +33,7 @@ func (s *Server) Journal() *journal.Writer { return s.journal }
 func watchJournal(meter metric.Meter, w *journal.Writer) error {
 	r := registrar{meter: meter}
 	lines := r.counter("tkcoord.journal.lines", "", "Lines that this node has written to its journal.")
-	gaps := r.counter("tkcoord.journal.gaps", "", "Gaps in this node's journal, by reason: overflow, snapshot or sync.")
+	gaps := r.counter("tkcoord.journal.gaps", "", "Gaps in this node's journal, by reason: overflow, snapshot, sync or changed.")
 	queued := r.gauge("tkcoord.journal.queued", "By", "Memory of the lines that wait to be written to this node's journal.")
 	if r.err != nil {
 		return r.err

@@ -6,6 +6,8 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -101,5 +103,62 @@ func TestNodeReportsAMissingJournal(t *testing.T) {
 		if isMissing() {
 			t.Error("the node's journal is ignored")
 		}
+	})
+}
+
+// A failingStream refuses all writes while isFull is true.
+type failingStream struct{ isFull atomic.Bool }
+
+func (s *failingStream) Write(b []byte) (int, error) {
+	if s.isFull.Load() {
+		return 0, syscall.ENOSPC
+	}
+	return len(b), nil
+}
+
+func TestGapIsAConditionUnlessOtherNodesCoverIt(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		streams := map[string]*failingStream{"n1": {}, "n2": {}, "n3": {}}
+		c := testcluster.NewCluster(t, journalPolicies, testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) {
+			cfg.Journal = journal.Config{Stream: streams[cfg.Node.ID], QueueBytes: 1}
+		}))
+		wantReports := func(when, want string) {
+			t.Helper()
+			var got []string
+			for _, n := range c.Nodes {
+				if n.Server().Services().Health().Has(health.JournalGap) {
+					got = append(got, n.Name)
+				}
+			}
+			if strings.Join(got, " ") != want {
+				t.Errorf("%s: the nodes %q report a gap, want %q", when, got, want)
+			}
+		}
+		keys := newKeysAPITest(t, c)
+		overflow := func(names ...string) {
+			for _, isFull := range []bool{true, false} {
+				for _, name := range names {
+					streams[name].isFull.Store(isFull)
+				}
+				for range 5 {
+					keys.must(keys.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 1}))
+					time.Sleep(2 * time.Second)
+				}
+			}
+		}
+		overflow("n1", "n2")
+		wantReports("one node has the lines", "")
+		overflow("n1", "n2", "n3")
+		wantReports("no node has the lines", "n1 n2 n3")
+		c.Nodes[0].Restart(func(*server.Config) {})
+		admin := tkcoordv1.NewAdminClient(c.Nodes[1].Conn())
+		listed, err := admin.AcceptJournalGaps(t.Context(), &tkcoordv1.AcceptJournalGapsRequest{})
+		keys.must(listed, err)
+		keys.must(admin.AcceptJournalGaps(t.Context(), &tkcoordv1.AcceptJournalGapsRequest{Gaps: listed.Open}))
+		time.Sleep(time.Minute)
+		wantReports("one node has accepted the gap", "n1 n3")
+		c.Nodes[1].Restart(func(cfg *server.Config) { cfg.Journal = journal.Config{} })
+		wantReports("a journal has stopped", "n1 n2 n3")
 	})
 }

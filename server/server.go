@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/guard"
@@ -38,23 +39,25 @@ type Server struct {
 	log *slog.Logger
 
 	// Open creates the components in this order.
-	listeners   listeners
-	telemetry   *telemetry
-	metrics     *metrics
-	journal     *journal.Writer // journal is nil without Config.Journal.
-	node        *transport.Node
-	parent      *federation.Agent // parent is nil in a root cluster.
-	hub         *monitor.Hub
-	recorder    *monitor.Recorder
-	traces      *tracing.Tracer // traces is nil if tracing is off.
-	catalog     *catalog.Catalog
-	guard       *guard.Guard
-	router      *route.Router
-	services    *service.Services
-	envoy       *envoy.Server
-	rpc         *rpc.Server
-	leaseHolder *nodelease.Holder
-	api         *httpapi.Server // api is nil without a listener for the HTTP API.
+	listeners     listeners
+	telemetry     *telemetry
+	metrics       *metrics
+	journalRecord *journal.Record
+	journal       *journal.Writer // journal is nil without Config.Journal.
+	node          *transport.Node
+	backups       *backup.Writer    // backups is nil without Config.Backups.
+	parent        *federation.Agent // parent is nil in a root cluster.
+	hub           *monitor.Hub
+	recorder      *monitor.Recorder
+	traces        *tracing.Tracer // traces is nil if tracing is off.
+	catalog       *catalog.Catalog
+	guard         *guard.Guard
+	router        *route.Router
+	services      *service.Services
+	envoy         *envoy.Server
+	rpc           *rpc.Server
+	leaseHolder   *nodelease.Holder
+	api           *httpapi.Server // api is nil without a listener for the HTTP API.
 
 	// started is closed when a standalone node has bootstrapped itself and has tried to apply its policy file. For any other node, it is
 	// closed from the beginning.
@@ -75,6 +78,7 @@ func Open(cfg Config) (*Server, error) {
 		s.listen,
 		s.openMetrics,
 		s.openNode,
+		s.openBackups,
 		s.startJournal,
 		s.openParent,
 		s.openMonitor,
@@ -126,8 +130,9 @@ func (s *Server) openNode() error {
 	cfg.HTTPAddress = advertisedAddress(s.listeners.http, s.cfg.AdvertiseHost)
 	cfg.Observe = s.metrics.observeStore
 	cfg.Timed = s.telemetry.tracerProvider() != nil
+	s.journalRecord = journal.OpenRecord(cfg.DataDir)
 	if s.cfg.Journal.IsEnabled() {
-		s.journal = journal.New(s.cfg.Journal, cfg.ID, cfg.DataDir, s.log)
+		s.journal = journal.New(s.cfg.Journal, cfg.ID, s.journalRecord, s.log)
 		cfg.Journal = s.journal
 	}
 	node, err := transport.OpenNode(cfg)
@@ -166,6 +171,7 @@ func (s *Server) Run(ctx context.Context) error {
 	if s.cfg.Node.IsStandalone {
 		g.Go(func() error { return s.startStandalone(running) })
 	}
+	g.Go(func() error { return s.startBackups(running) })
 	if s.api != nil {
 		g.Go(func() error { return s.api.Run(running, s.listeners.api) })
 	}
@@ -228,12 +234,16 @@ func (s *Server) Close() error {
 		s.leaseHolder.Abandon()
 	}
 	s.closeMetrics() // The last export reads the node, so the node must still be open.
+	s.closeBackups()
 	var errs []error
 	if s.node != nil {
 		errs = append(errs, s.node.Close())
 	}
 	if s.journal != nil {
 		s.journal.Close()
+	}
+	if s.journalRecord != nil {
+		s.journalRecord.Close()
 	}
 	if s.parent != nil {
 		errs = append(errs, s.parent.Close())

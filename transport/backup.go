@@ -11,6 +11,7 @@ import (
 	"hash"
 	"io"
 	"slices"
+	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -37,6 +38,10 @@ type BackupHeader struct {
 	Node           string         `json:"node_id"`  // node that created the backup
 	Members        []BackupMember `json:"members"`
 	Standalone     bool           `json:"standalone,omitempty"` // the node was standalone
+	// EntryChecksum is LogPosition.Checksum for Index.
+	EntryChecksum uint32 `json:"entry_checksum,omitempty"`
+	// IsContinuous is true if the node has also archived the later entries, beside the file.
+	IsContinuous bool `json:"continuous,omitempty"`
 }
 
 // A BackupMember is a server that was in the Raft configuration when a backup was taken.
@@ -78,6 +83,7 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 		Version: backupVersion, Cluster: n.cfg.Cluster, ClusterID: view.ClusterID(), Generation: view.Generation(),
 		ClusterVersion: view.ClusterVersion(), Index: view.Index(), Clock: view.Now(), Wall: n.cfg.Clocks.Wall(), Node: n.cfg.ID,
 	}
+	h.EntryChecksum = n.positionOf(h.Index).Checksum
 	h.Members, h.Standalone = backupMembers(n.members.Configuration()), n.cfg.IsStandalone
 	for _, known := range n.Members() {
 		if i := slices.IndexFunc(h.Members, func(m BackupMember) bool { return m.ServerID == known.ServerID }); i >= 0 {
@@ -91,9 +97,10 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 // the node has to copy the parts of the state that it modifies.
 func (b *Backup) Release() { b.view.Release() }
 
-// RecordBackup records that a client has just been sent a complete backup. Status reports the time
-// of the last call.
-func (n *Node) RecordBackup() { n.lastBackup.Store(int64(n.cfg.Clocks.Wall())) }
+// RecordBackup records that a complete backup has the state as of the given moment. Status reports the latest such moment.
+func (n *Node) RecordBackup(at time.Time) {
+	n.lastBackup.Store(int64(n.cfg.Clocks.Wall()) - time.Since(at).Milliseconds())
+}
 
 // WriteTo writes the backup file to w. It may be called only once.
 func (b *Backup) WriteTo(w io.Writer) (int64, error) {
@@ -125,33 +132,65 @@ func (c *countingWriter) Write(b []byte) (int, error) {
 	return n, err
 }
 
+// ReadBackupHeader reads the header of a backup. It fails with ErrBackup if r begins with none.
+func ReadBackupHeader(r io.Reader) (BackupHeader, error) {
+	return parseBackupHeader(bufio.NewReader(io.LimitReader(r, maxBackupHeader)).ReadBytes('\n'))
+}
+
+// parseBackupHeader decodes the result of reading the first line of a backup.
+func parseBackupHeader(line []byte, readErr error) (h BackupHeader, _ error) {
+	if readErr != nil || json.Unmarshal(line, &h) != nil || h.Version == 0 {
+		return h, fmt.Errorf("%w: it does not begin with a tkcoord header", ErrBackup)
+	}
+	return h, nil
+}
+
 // ReadBackup reads a backup to its end, verifies its checksum and restores its state. It fails with
 // ErrBackup if the backup is damaged or its state cannot be restored.
 func ReadBackup(r io.Reader) (h BackupHeader, m *fsm.Machine, err error) {
-	in := &hashingReader{bufio.NewReaderSize(r, maxBackupHeader+sha256.Size), sha256.New()}
-	line, err := in.from.ReadSlice('\n')
-	if err != nil || json.Unmarshal(line, &h) != nil || h.Version == 0 {
-		return h, nil, fmt.Errorf("%w: it does not begin with a tkcoord header", ErrBackup)
-	}
-	if h.Version != backupVersion {
-		return h, nil, fmt.Errorf("%w: it has file layout %d, but this release reads only layout %d", ErrBackup, h.Version, backupVersion)
-	}
-	in.hash.Write(line)
-	m, restoreErr := readState(in)
-	if _, err := io.Copy(io.Discard, in); err != nil { // hash the bytes that readState left unread
-		return h, nil, err
-	}
-	want, err := io.ReadAll(in.from)
+	h, err = readBackup(r, func(state io.Reader) (err error) {
+		m, err = readState(state)
+		return err
+	})
 	if err != nil {
 		return h, nil, err
 	}
+	return h, m, nil
+}
+
+// VerifyBackup returns the error of ReadBackup, but needs no memory for the keys of the state.
+func VerifyBackup(r io.Reader) error {
+	_, err := readBackup(r, func(state io.Reader) error { return decompressState(state, fsm.Verify) })
+	return err
+}
+
+// readBackup implements ReadBackup, and passes the compressed state to restore.
+func readBackup(r io.Reader, restore func(io.Reader) error) (BackupHeader, error) {
+	in := &hashingReader{bufio.NewReaderSize(r, maxBackupHeader+sha256.Size), sha256.New()}
+	line, err := in.from.ReadSlice('\n')
+	h, err := parseBackupHeader(line, err)
+	if err != nil {
+		return h, err
+	}
+	if h.Version != backupVersion {
+		return h, fmt.Errorf("%w: it has file layout %d, but this release reads only layout %d", ErrBackup, h.Version, backupVersion)
+	}
+	in.hash.Write(line)
+	restoreErr := restore(in)
+	if _, err := io.Copy(io.Discard, in); err != nil { // hash the bytes that restore left unread
+		return h, err
+	}
+	want, err := io.ReadAll(in.from)
+	if err != nil {
+		return h, err
+	}
 	if !bytes.Equal(want, in.hash.Sum(nil)) {
-		return h, nil, fmt.Errorf("%w: its checksum is wrong: the file is truncated or damaged", ErrBackup)
+		return h, fmt.Errorf("%w: its checksum is wrong: the file is truncated or damaged", ErrBackup)
 	}
 	if restoreErr != nil { // the file is intact, but its state cannot be restored
-		return h, nil, fmt.Errorf("%w: %w", ErrBackup, restoreErr)
+		return h, fmt.Errorf("%w: %w", ErrBackup, restoreErr)
 	}
-	return h, m, nil
+	return h, nil
 }
 
 // A hashingReader reads and hashes a stream, except for the SHA-256 sum at the end of the stream.

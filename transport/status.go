@@ -143,8 +143,8 @@ type NodeStatus struct {
 	Leading                              bool
 	Elections                            uint64 // leader changes seen since start
 	NameConflict                         string // describes another cluster with the same name; "" if none was seen
-	// LastBackup is the wall clock time at which this process last sent a complete backup, or 0 if
-	// it has sent none.
+	// LastBackup is the wall clock time of the newest backup that this process has sent or written, or 0 if
+	// there is none.
 	LastBackup     clock.Millis
 	EntriesApplied uint64 // log entries that were applied since the start
 	Unrestorable   uint64 // snapshots that were discarded since the start because they could not be restored

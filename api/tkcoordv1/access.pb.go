@@ -610,8 +610,9 @@ type DiagnosticsResponse struct {
 	DiskSizeBytes      int64 `protobuf:"varint,6,opt,name=disk_size_bytes,json=diskSizeBytes,proto3" json:"disk_size_bytes,omitempty"`
 	DiskAvailableBytes int64 `protobuf:"varint,7,opt,name=disk_available_bytes,json=diskAvailableBytes,proto3" json:"disk_available_bytes,omitempty"`
 	DiskNeededBytes    int64 `protobuf:"varint,8,opt,name=disk_needed_bytes,json=diskNeededBytes,proto3" json:"disk_needed_bytes,omitempty"`
-	// When the newest backup was saved, in Unix milliseconds. It is 0 if the audit log has no backup,
-	// and this node has sent none since it started. A restore counts as a backup of that time.
+	// The newest moment that a backup is known to have, in Unix milliseconds. It is 0 if the audit log
+	// has no backup, and this node has neither sent nor written one since it started. A restore counts
+	// as a backup of that time.
 	LastBackupMs int64 `protobuf:"varint,9,opt,name=last_backup_ms,json=lastBackupMs,proto3" json:"last_backup_ms,omitempty"`
 	// The callers whose certificates end soon, at most 1,000. It has those that are connected, and
 	// those that have connected within the last day and have not shown a newer certificate since.

@@ -6114,6 +6114,176 @@ func (x *AcceptClockResponse) GetToMs() int64 {
 	return 0
 }
 
+type AcceptJournalGapsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The gaps to accept, from an earlier response. A gap that has grown since stays open.
+	Gaps          []*JournalGap `protobuf:"bytes,1,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcceptJournalGapsRequest) Reset() {
+	*x = AcceptJournalGapsRequest{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcceptJournalGapsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcceptJournalGapsRequest) ProtoMessage() {}
+
+func (x *AcceptJournalGapsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcceptJournalGapsRequest.ProtoReflect.Descriptor instead.
+func (*AcceptJournalGapsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
+}
+
+func (x *AcceptJournalGapsRequest) GetGaps() []*JournalGap {
+	if x != nil {
+		return x.Gaps
+	}
+	return nil
+}
+
+type AcceptJournalGapsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the called node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The gaps that the call has accepted, and those that remain open, oldest first.
+	Accepted      []*JournalGap `protobuf:"bytes,2,rep,name=accepted,proto3" json:"accepted,omitempty"`
+	Open          []*JournalGap `protobuf:"bytes,3,rep,name=open,proto3" json:"open,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcceptJournalGapsResponse) Reset() {
+	*x = AcceptJournalGapsResponse{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcceptJournalGapsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcceptJournalGapsResponse) ProtoMessage() {}
+
+func (x *AcceptJournalGapsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcceptJournalGapsResponse.ProtoReflect.Descriptor instead.
+func (*AcceptJournalGapsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
+}
+
+func (x *AcceptJournalGapsResponse) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *AcceptJournalGapsResponse) GetAccepted() []*JournalGap {
+	if x != nil {
+		return x.Accepted
+	}
+	return nil
+}
+
+func (x *AcceptJournalGapsResponse) GetOpen() []*JournalGap {
+	if x != nil {
+		return x.Open
+	}
+	return nil
+}
+
+// A JournalGap is a range of lines that the journal of a node may lack.
+type JournalGap struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The IDs at both ends of the range. last_id is empty if the range includes all future lines.
+	FirstId string `protobuf:"bytes,1,opt,name=first_id,json=firstId,proto3" json:"first_id,omitempty"`
+	LastId  string `protobuf:"bytes,2,opt,name=last_id,json=lastId,proto3" json:"last_id,omitempty"`
+	// Why the lines are missing: overflow, snapshot, sync, changed, rollback or stopped.
+	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JournalGap) Reset() {
+	*x = JournalGap{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JournalGap) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JournalGap) ProtoMessage() {}
+
+func (x *JournalGap) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JournalGap.ProtoReflect.Descriptor instead.
+func (*JournalGap) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
+}
+
+func (x *JournalGap) GetFirstId() string {
+	if x != nil {
+		return x.FirstId
+	}
+	return ""
+}
+
+func (x *JournalGap) GetLastId() string {
+	if x != nil {
+		return x.LastId
+	}
+	return ""
+}
+
+func (x *JournalGap) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 type RaiseClusterVersionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new cluster version. 0 selects the newest log format that every voter can read.
@@ -6124,7 +6294,7 @@ type RaiseClusterVersionRequest struct {
 
 func (x *RaiseClusterVersionRequest) Reset() {
 	*x = RaiseClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6136,7 +6306,7 @@ func (x *RaiseClusterVersionRequest) String() string {
 func (*RaiseClusterVersionRequest) ProtoMessage() {}
 
 func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6149,7 +6319,7 @@ func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *RaiseClusterVersionRequest) GetTo() uint32 {
@@ -6168,7 +6338,7 @@ type RaiseClusterVersionResponse struct {
 
 func (x *RaiseClusterVersionResponse) Reset() {
 	*x = RaiseClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6180,7 +6350,7 @@ func (x *RaiseClusterVersionResponse) String() string {
 func (*RaiseClusterVersionResponse) ProtoMessage() {}
 
 func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6193,7 +6363,7 @@ func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *RaiseClusterVersionResponse) GetClusterVersion() uint32 {
@@ -6211,7 +6381,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6223,7 +6393,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6236,7 +6406,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 type DigestResponse struct {
@@ -6251,7 +6421,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6263,7 +6433,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6276,7 +6446,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -6313,7 +6483,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6325,7 +6495,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6338,7 +6508,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -6370,7 +6540,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6382,7 +6552,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6395,7 +6565,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 type StatsResponse struct {
@@ -6429,14 +6599,17 @@ type StatsResponse struct {
 	// True if the node was started with --non-voter.
 	NeverVotes bool `protobuf:"varint,15,opt,name=never_votes,json=neverVotes,proto3" json:"never_votes,omitempty"`
 	// The node's Raft server ID, which changes when the node loses its disk.
-	ServerId      string `protobuf:"bytes,16,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ServerId string `protobuf:"bytes,16,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
+	// All lines that the node's journal lacks, including the future ones. It is empty if the node has
+	// no journal.
+	MissingJournalLines []*JournalGap `protobuf:"bytes,17,rep,name=missing_journal_lines,json=missingJournalLines,proto3" json:"missing_journal_lines,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6448,7 +6621,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6461,7 +6634,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -6583,6 +6756,13 @@ func (x *StatsResponse) GetServerId() string {
 	return ""
 }
 
+func (x *StatsResponse) GetMissingJournalLines() []*JournalGap {
+	if x != nil {
+		return x.MissingJournalLines
+	}
+	return nil
+}
+
 // DiskSpeed describes how quickly a node's disk has recently completed appends to the log.
 type DiskSpeed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -6595,7 +6775,7 @@ type DiskSpeed struct {
 
 func (x *DiskSpeed) Reset() {
 	*x = DiskSpeed{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6607,7 +6787,7 @@ func (x *DiskSpeed) String() string {
 func (*DiskSpeed) ProtoMessage() {}
 
 func (x *DiskSpeed) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6620,7 +6800,7 @@ func (x *DiskSpeed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskSpeed.ProtoReflect.Descriptor instead.
 func (*DiskSpeed) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *DiskSpeed) GetLevel() DiskSpeedLevel {
@@ -6651,7 +6831,7 @@ type RecentRequests struct {
 
 func (x *RecentRequests) Reset() {
 	*x = RecentRequests{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6663,7 +6843,7 @@ func (x *RecentRequests) String() string {
 func (*RecentRequests) ProtoMessage() {}
 
 func (x *RecentRequests) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6676,7 +6856,7 @@ func (x *RecentRequests) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecentRequests.ProtoReflect.Descriptor instead.
 func (*RecentRequests) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *RecentRequests) GetTotal() int64 {
@@ -6709,7 +6889,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6721,7 +6901,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6734,7 +6914,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -6774,7 +6954,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6786,7 +6966,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6799,7 +6979,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -6817,7 +6997,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6829,7 +7009,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6842,7 +7022,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 type TickRequest struct {
@@ -6853,7 +7033,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6865,7 +7045,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6878,7 +7058,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 type TickResponse struct {
@@ -6891,7 +7071,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6903,7 +7083,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6916,7 +7096,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -6935,7 +7115,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6947,7 +7127,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6960,7 +7140,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -6979,7 +7159,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6991,7 +7171,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7004,7 +7184,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -7024,7 +7204,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7036,7 +7216,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7049,7 +7229,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -7071,7 +7251,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7083,7 +7263,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7096,7 +7276,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -7130,7 +7310,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7142,7 +7322,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7155,7 +7335,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -7206,7 +7386,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7218,7 +7398,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7231,7 +7411,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -7269,7 +7449,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7281,7 +7461,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7294,7 +7474,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -7355,7 +7535,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7367,7 +7547,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7380,7 +7560,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -7484,7 +7664,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7496,7 +7676,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7509,7 +7689,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -7681,7 +7861,7 @@ type AuditedKeyChange struct {
 
 func (x *AuditedKeyChange) Reset() {
 	*x = AuditedKeyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7693,7 +7873,7 @@ func (x *AuditedKeyChange) String() string {
 func (*AuditedKeyChange) ProtoMessage() {}
 
 func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7706,7 +7886,7 @@ func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditedKeyChange.ProtoReflect.Descriptor instead.
 func (*AuditedKeyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *AuditedKeyChange) GetKey() string {
@@ -7742,7 +7922,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7754,7 +7934,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7767,7 +7947,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -7794,7 +7974,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7806,7 +7986,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7819,7 +7999,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -7839,7 +8019,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[98]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7851,7 +8031,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[98]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7864,7 +8044,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -8385,7 +8565,18 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06lag_ms\x18\x01 \x01(\x03R\x05lagMs\"C\n" +
 	"\x13AcceptClockResponse\x12\x17\n" +
 	"\afrom_ms\x18\x01 \x01(\x03R\x06fromMs\x12\x13\n" +
-	"\x05to_ms\x18\x02 \x01(\x03R\x04toMs\",\n" +
+	"\x05to_ms\x18\x02 \x01(\x03R\x04toMs\"F\n" +
+	"\x18AcceptJournalGapsRequest\x12*\n" +
+	"\x04gaps\x18\x01 \x03(\v2\x16.tkcoord.v1.JournalGapR\x04gaps\"\x94\x01\n" +
+	"\x19AcceptJournalGapsResponse\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x122\n" +
+	"\baccepted\x18\x02 \x03(\v2\x16.tkcoord.v1.JournalGapR\baccepted\x12*\n" +
+	"\x04open\x18\x03 \x03(\v2\x16.tkcoord.v1.JournalGapR\x04open\"X\n" +
+	"\n" +
+	"JournalGap\x12\x19\n" +
+	"\bfirst_id\x18\x01 \x01(\tR\afirstId\x12\x17\n" +
+	"\alast_id\x18\x02 \x01(\tR\x06lastId\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\",\n" +
 	"\x1aRaiseClusterVersionRequest\x12\x0e\n" +
 	"\x02to\x18\x01 \x01(\rR\x02to\"F\n" +
 	"\x1bRaiseClusterVersionResponse\x12'\n" +
@@ -8400,7 +8591,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xea\x05\n" +
+	"\fStatsRequest\"\xb6\x06\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -8422,7 +8613,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x17certificate_fingerprint\x18\x0e \x01(\tR\x16certificateFingerprint\x12\x1f\n" +
 	"\vnever_votes\x18\x0f \x01(\bR\n" +
 	"neverVotes\x12\x1b\n" +
-	"\tserver_id\x18\x10 \x01(\tR\bserverId\x1a>\n" +
+	"\tserver_id\x18\x10 \x01(\tR\bserverId\x12J\n" +
+	"\x15missing_journal_lines\x18\x11 \x03(\v2\x16.tkcoord.v1.JournalGapR\x13missingJournalLines\x1a>\n" +
 	"\x10FileDigestsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\\\n" +
@@ -8526,7 +8718,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tDiskLevel\x12\x1a\n" +
 	"\x16DISK_LEVEL_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eDISK_LEVEL_LOW\x10\x01\x12\x13\n" +
-	"\x0fDISK_LEVEL_FULL\x10\x022\xd7\x0f\n" +
+	"\x0fDISK_LEVEL_FULL\x10\x022\xb9\x10\n" +
 	"\x05Admin\x12?\n" +
 	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12H\n" +
 	"\tBootstrap\x12\x1c.tkcoord.v1.BootstrapRequest\x1a\x1d.tkcoord.v1.BootstrapResponse\x12N\n" +
@@ -8548,7 +8740,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x0fCheckSafeToStop\x12\".tkcoord.v1.CheckSafeToStopRequest\x1a#.tkcoord.v1.CheckSafeToStopResponse\x12`\n" +
 	"\x11GetClusterVersion\x12$.tkcoord.v1.GetClusterVersionRequest\x1a%.tkcoord.v1.GetClusterVersionResponse\x12f\n" +
 	"\x13RaiseClusterVersion\x12&.tkcoord.v1.RaiseClusterVersionRequest\x1a'.tkcoord.v1.RaiseClusterVersionResponse\x12N\n" +
-	"\vAcceptClock\x12\x1e.tkcoord.v1.AcceptClockRequest\x1a\x1f.tkcoord.v1.AcceptClockResponse\x12H\n" +
+	"\vAcceptClock\x12\x1e.tkcoord.v1.AcceptClockRequest\x1a\x1f.tkcoord.v1.AcceptClockResponse\x12`\n" +
+	"\x11AcceptJournalGaps\x12$.tkcoord.v1.AcceptJournalGapsRequest\x1a%.tkcoord.v1.AcceptJournalGapsResponse\x12H\n" +
 	"\tGetBounds\x12\x1c.tkcoord.v1.GetBoundsRequest\x1a\x1d.tkcoord.v1.GetBoundsResponse\x12H\n" +
 	"\tSetBounds\x12\x1c.tkcoord.v1.SetBoundsRequest\x1a\x1d.tkcoord.v1.SetBoundsResponse\x12E\n" +
 	"\bGetAudit\x12\x1b.tkcoord.v1.GetAuditRequest\x1a\x1c.tkcoord.v1.GetAuditResponse\x12?\n" +
@@ -8578,7 +8771,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 102)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 105)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskSpeedLevel)(0),                 // 0: tkcoord.v1.DiskSpeedLevel
 	(DiskLevel)(0),                      // 1: tkcoord.v1.DiskLevel
@@ -8654,40 +8847,43 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*VoterFormat)(nil),                 // 71: tkcoord.v1.VoterFormat
 	(*AcceptClockRequest)(nil),          // 72: tkcoord.v1.AcceptClockRequest
 	(*AcceptClockResponse)(nil),         // 73: tkcoord.v1.AcceptClockResponse
-	(*RaiseClusterVersionRequest)(nil),  // 74: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 75: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 76: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 77: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 78: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 79: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 80: tkcoord.v1.StatsResponse
-	(*DiskSpeed)(nil),                   // 81: tkcoord.v1.DiskSpeed
-	(*RecentRequests)(nil),              // 82: tkcoord.v1.RecentRequests
-	(*DiskStatus)(nil),                  // 83: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 84: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 85: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 86: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 87: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 88: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 89: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 90: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 91: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 92: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 93: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 94: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 95: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 96: tkcoord.v1.AuditRecord
-	(*AuditedKeyChange)(nil),            // 97: tkcoord.v1.AuditedKeyChange
-	(*PolicyChange)(nil),                // 98: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 99: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 100: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 101: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 102: tkcoord.v1.Policy.PatternsEntry
-	nil,                                 // 103: tkcoord.v1.StatsResponse.FileDigestsEntry
-	(*Leader)(nil),                      // 104: tkcoord.v1.Leader
-	(*TrafficQuery)(nil),                // 105: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),               // 106: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 107: tkcoord.v1.ShareTerms
+	(*AcceptJournalGapsRequest)(nil),    // 74: tkcoord.v1.AcceptJournalGapsRequest
+	(*AcceptJournalGapsResponse)(nil),   // 75: tkcoord.v1.AcceptJournalGapsResponse
+	(*JournalGap)(nil),                  // 76: tkcoord.v1.JournalGap
+	(*RaiseClusterVersionRequest)(nil),  // 77: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 78: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 79: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 80: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 81: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 82: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 83: tkcoord.v1.StatsResponse
+	(*DiskSpeed)(nil),                   // 84: tkcoord.v1.DiskSpeed
+	(*RecentRequests)(nil),              // 85: tkcoord.v1.RecentRequests
+	(*DiskStatus)(nil),                  // 86: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 87: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 88: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 89: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 90: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 91: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 92: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 93: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 94: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 95: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 96: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 97: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 98: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 99: tkcoord.v1.AuditRecord
+	(*AuditedKeyChange)(nil),            // 100: tkcoord.v1.AuditedKeyChange
+	(*PolicyChange)(nil),                // 101: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 102: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 103: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 104: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 105: tkcoord.v1.Policy.PatternsEntry
+	nil,                                 // 106: tkcoord.v1.StatsResponse.FileDigestsEntry
+	(*Leader)(nil),                      // 107: tkcoord.v1.Leader
+	(*TrafficQuery)(nil),                // 108: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),               // 109: tkcoord.v1.RecentTraffic
+	(*ShareTerms)(nil),                  // 110: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	3,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
@@ -8697,7 +8893,7 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	8,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
 	7,   // 5: tkcoord.v1.StateUsage.crowded_policies:type_name -> tkcoord.v1.CrowdedPolicy
 	15,  // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	104, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	107, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	22,  // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	23,  // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
 	21,  // 10: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
@@ -8705,10 +8901,10 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	20,  // 12: tkcoord.v1.StatusResponse.site_survival:type_name -> tkcoord.v1.SiteSurvival
 	62,  // 13: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	43,  // 14: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	105, // 15: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
-	106, // 16: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	108, // 15: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
+	109, // 16: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
 	33,  // 17: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	98,  // 18: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	101, // 18: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
 	43,  // 19: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
 	45,  // 20: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
 	62,  // 21: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
@@ -8716,15 +8912,15 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	39,  // 23: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
 	41,  // 24: tkcoord.v1.Policy.concurrency:type_name -> tkcoord.v1.Concurrency
 	38,  // 25: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	101, // 26: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	102, // 27: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	104, // 26: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	105, // 27: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
 	35,  // 28: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
 	40,  // 29: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
 	35,  // 30: tkcoord.v1.Policy.fallback:type_name -> tkcoord.v1.Policy
 	36,  // 31: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
 	35,  // 32: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
 	44,  // 33: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	107, // 34: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	110, // 34: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
 	50,  // 35: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
 	51,  // 36: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
 	51,  // 37: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
@@ -8735,92 +8931,98 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	61,  // 42: tkcoord.v1.PreviewPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
 	62,  // 43: tkcoord.v1.PreviewPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	62,  // 44: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	104, // 45: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	107, // 45: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
 	71,  // 46: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	78,  // 47: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	83,  // 48: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	82,  // 49: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	81,  // 50: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
-	103, // 51: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
-	0,   // 52: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
-	1,   // 53: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	96,  // 54: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	98,  // 55: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	97,  // 56: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	35,  // 57: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	35,  // 58: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	96,  // 59: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	37,  // 60: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	37,  // 61: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	18,  // 62: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	2,   // 63: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	24,  // 64: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	25,  // 65: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	27,  // 66: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	29,  // 67: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	57,  // 68: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	59,  // 69: tkcoord.v1.Admin.PreviewPolicies:input_type -> tkcoord.v1.PreviewPoliciesRequest
-	31,  // 70: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	63,  // 71: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	52,  // 72: tkcoord.v1.Admin.GetFairShares:input_type -> tkcoord.v1.GetFairSharesRequest
-	46,  // 73: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	48,  // 74: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	55,  // 75: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	65,  // 76: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	67,  // 77: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	90,  // 78: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	69,  // 79: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	74,  // 80: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	72,  // 81: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	4,   // 82: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	10,  // 83: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	94,  // 84: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	76,  // 85: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	79,  // 86: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	86,  // 87: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	84,  // 88: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	88,  // 89: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	92,  // 90: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	13,  // 91: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	16,  // 92: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	99,  // 93: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	19,  // 94: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	12,  // 95: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	34,  // 96: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	26,  // 97: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	28,  // 98: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	30,  // 99: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	58,  // 100: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	60,  // 101: tkcoord.v1.Admin.PreviewPolicies:output_type -> tkcoord.v1.PreviewPoliciesResponse
-	32,  // 102: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	64,  // 103: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	53,  // 104: tkcoord.v1.Admin.GetFairShares:output_type -> tkcoord.v1.GetFairSharesResponse
-	47,  // 105: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	49,  // 106: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	56,  // 107: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	66,  // 108: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	68,  // 109: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	91,  // 110: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	70,  // 111: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	75,  // 112: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	73,  // 113: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	5,   // 114: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	11,  // 115: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	95,  // 116: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	77,  // 117: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	80,  // 118: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	87,  // 119: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	85,  // 120: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	89,  // 121: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	93,  // 122: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	14,  // 123: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	17,  // 124: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	100, // 125: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	94,  // [94:126] is the sub-list for method output_type
-	62,  // [62:94] is the sub-list for method input_type
-	62,  // [62:62] is the sub-list for extension type_name
-	62,  // [62:62] is the sub-list for extension extendee
-	0,   // [0:62] is the sub-list for field type_name
+	76,  // 47: tkcoord.v1.AcceptJournalGapsRequest.gaps:type_name -> tkcoord.v1.JournalGap
+	76,  // 48: tkcoord.v1.AcceptJournalGapsResponse.accepted:type_name -> tkcoord.v1.JournalGap
+	76,  // 49: tkcoord.v1.AcceptJournalGapsResponse.open:type_name -> tkcoord.v1.JournalGap
+	81,  // 50: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	86,  // 51: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	85,  // 52: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	84,  // 53: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
+	106, // 54: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
+	76,  // 55: tkcoord.v1.StatsResponse.missing_journal_lines:type_name -> tkcoord.v1.JournalGap
+	0,   // 56: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
+	1,   // 57: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	99,  // 58: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	101, // 59: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	100, // 60: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	35,  // 61: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	35,  // 62: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	99,  // 63: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	37,  // 64: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	37,  // 65: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	18,  // 66: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	2,   // 67: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	24,  // 68: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	25,  // 69: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	27,  // 70: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	29,  // 71: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	57,  // 72: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	59,  // 73: tkcoord.v1.Admin.PreviewPolicies:input_type -> tkcoord.v1.PreviewPoliciesRequest
+	31,  // 74: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	63,  // 75: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	52,  // 76: tkcoord.v1.Admin.GetFairShares:input_type -> tkcoord.v1.GetFairSharesRequest
+	46,  // 77: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	48,  // 78: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	55,  // 79: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	65,  // 80: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	67,  // 81: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	93,  // 82: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	69,  // 83: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	77,  // 84: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	72,  // 85: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	74,  // 86: tkcoord.v1.Admin.AcceptJournalGaps:input_type -> tkcoord.v1.AcceptJournalGapsRequest
+	4,   // 87: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	10,  // 88: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	97,  // 89: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	79,  // 90: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	82,  // 91: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	89,  // 92: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	87,  // 93: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	91,  // 94: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	95,  // 95: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	13,  // 96: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	16,  // 97: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	102, // 98: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	19,  // 99: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	12,  // 100: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	34,  // 101: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	26,  // 102: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	28,  // 103: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	30,  // 104: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	58,  // 105: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	60,  // 106: tkcoord.v1.Admin.PreviewPolicies:output_type -> tkcoord.v1.PreviewPoliciesResponse
+	32,  // 107: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	64,  // 108: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	53,  // 109: tkcoord.v1.Admin.GetFairShares:output_type -> tkcoord.v1.GetFairSharesResponse
+	47,  // 110: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	49,  // 111: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	56,  // 112: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	66,  // 113: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	68,  // 114: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	94,  // 115: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	70,  // 116: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	78,  // 117: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	73,  // 118: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	75,  // 119: tkcoord.v1.Admin.AcceptJournalGaps:output_type -> tkcoord.v1.AcceptJournalGapsResponse
+	5,   // 120: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	11,  // 121: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	98,  // 122: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	80,  // 123: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	83,  // 124: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	90,  // 125: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	88,  // 126: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	92,  // 127: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	96,  // 128: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	14,  // 129: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	17,  // 130: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	103, // 131: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	99,  // [99:132] is the sub-list for method output_type
+	66,  // [66:99] is the sub-list for method input_type
+	66,  // [66:66] is the sub-list for extension type_name
+	66,  // [66:66] is the sub-list for extension extendee
+	0,   // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -8839,7 +9041,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   102,
+			NumMessages:   105,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

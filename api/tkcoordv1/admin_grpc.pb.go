@@ -39,6 +39,7 @@ const (
 	Admin_GetClusterVersion_FullMethodName   = "/tkcoord.v1.Admin/GetClusterVersion"
 	Admin_RaiseClusterVersion_FullMethodName = "/tkcoord.v1.Admin/RaiseClusterVersion"
 	Admin_AcceptClock_FullMethodName         = "/tkcoord.v1.Admin/AcceptClock"
+	Admin_AcceptJournalGaps_FullMethodName   = "/tkcoord.v1.Admin/AcceptJournalGaps"
 	Admin_GetBounds_FullMethodName           = "/tkcoord.v1.Admin/GetBounds"
 	Admin_SetBounds_FullMethodName           = "/tkcoord.v1.Admin/SetBounds"
 	Admin_GetAudit_FullMethodName            = "/tkcoord.v1.Admin/GetAudit"
@@ -126,6 +127,9 @@ type AdminClient interface {
 	// is raised. The step cannot be undone. The call fails with FAILED_PRECONDITION if the alarm is not
 	// raised, or if the wall clocks have changed again.
 	AcceptClock(ctx context.Context, in *AcceptClockRequest, opts ...grpc.CallOption) (*AcceptClockResponse, error)
+	// AcceptJournalGaps makes the called node cease to report some gaps of its journal, and lists the
+	// others. The call is not forwarded, and needs no leader.
+	AcceptJournalGaps(ctx context.Context, in *AcceptJournalGapsRequest, opts ...grpc.CallOption) (*AcceptJournalGapsResponse, error)
 	// GetBounds reports the size of the cluster's state, and of each bound of the called node.
 	GetBounds(ctx context.Context, in *GetBoundsRequest, opts ...grpc.CallOption) (*GetBoundsResponse, error)
 	// SetBounds changes the cluster's maximum state size. It is safe to retry.
@@ -355,6 +359,16 @@ func (c *adminClient) AcceptClock(ctx context.Context, in *AcceptClockRequest, o
 	return out, nil
 }
 
+func (c *adminClient) AcceptJournalGaps(ctx context.Context, in *AcceptJournalGapsRequest, opts ...grpc.CallOption) (*AcceptJournalGapsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AcceptJournalGapsResponse)
+	err := c.cc.Invoke(ctx, Admin_AcceptJournalGaps_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) GetBounds(ctx context.Context, in *GetBoundsRequest, opts ...grpc.CallOption) (*GetBoundsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetBoundsResponse)
@@ -476,6 +490,9 @@ type AdminServer interface {
 	// is raised. The step cannot be undone. The call fails with FAILED_PRECONDITION if the alarm is not
 	// raised, or if the wall clocks have changed again.
 	AcceptClock(context.Context, *AcceptClockRequest) (*AcceptClockResponse, error)
+	// AcceptJournalGaps makes the called node cease to report some gaps of its journal, and lists the
+	// others. The call is not forwarded, and needs no leader.
+	AcceptJournalGaps(context.Context, *AcceptJournalGapsRequest) (*AcceptJournalGapsResponse, error)
 	// GetBounds reports the size of the cluster's state, and of each bound of the called node.
 	GetBounds(context.Context, *GetBoundsRequest) (*GetBoundsResponse, error)
 	// SetBounds changes the cluster's maximum state size. It is safe to retry.
@@ -555,6 +572,9 @@ func (UnimplementedAdminServer) RaiseClusterVersion(context.Context, *RaiseClust
 }
 func (UnimplementedAdminServer) AcceptClock(context.Context, *AcceptClockRequest) (*AcceptClockResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AcceptClock not implemented")
+}
+func (UnimplementedAdminServer) AcceptJournalGaps(context.Context, *AcceptJournalGapsRequest) (*AcceptJournalGapsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AcceptJournalGaps not implemented")
 }
 func (UnimplementedAdminServer) GetBounds(context.Context, *GetBoundsRequest) (*GetBoundsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetBounds not implemented")
@@ -942,6 +962,24 @@ func _Admin_AcceptClock_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_AcceptJournalGaps_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcceptJournalGapsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).AcceptJournalGaps(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_AcceptJournalGaps_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).AcceptJournalGaps(ctx, req.(*AcceptJournalGapsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_GetBounds_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetBoundsRequest)
 	if err := dec(in); err != nil {
@@ -1096,6 +1134,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "AcceptClock",
 			Handler:    _Admin_AcceptClock_Handler,
+		},
+		{
+			MethodName: "AcceptJournalGaps",
+			Handler:    _Admin_AcceptJournalGaps_Handler,
 		},
 		{
 			MethodName: "GetBounds",

@@ -311,7 +311,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="journal-failed", stops_service="false"}', values: '1 1 0 1x10'}
-      - {series: 'tkcoord_journal_gaps_total{job="prod", instance="n2", reason="overflow"}', values: '0 0 0 1x10'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n2", cause="journal-gap", stops_service="false"}', values: '0 0 0 1x10'}
     alert_rule_test:
       - {eval_time: 1m30s, alertname: TkcoordJournalIncomplete, exp_alerts: []}
       - eval_time: 2m
@@ -357,7 +357,7 @@ tests:
       - {eval_time: 9m, alertname: TkcoordBackupOld, exp_alerts: []}
       - eval_time: 11m
         alertname: TkcoordBackupOld
-        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold'}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day, or a node's continuous backups fail: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold'}}]
   - name: TkcoordAccessRefused
     interval: 15s
     input_series:
@@ -368,6 +368,15 @@ tests:
       - eval_time: 9m
         alertname: TkcoordAccessRefused
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, enforced: 'false'}, exp_annotations: {summary: "n1 keeps receiving calls that the caller's role does not allow (enforced: false)", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordaccessrefused'}}]
+  - name: TkcoordBackupOld while continuous backups fail
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="backup-failed", stops_service="false"}', values: '0x20 1x40'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: TkcoordBackupOld, exp_alerts: []}
+      - eval_time: 11m
+        alertname: TkcoordBackupOld
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day, or a node's continuous backups fail: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold'}}]
   - name: TkcoordBackupOld without any backup
     interval: 1m
     input_series:
@@ -378,7 +387,7 @@ tests:
       - {eval_time: 25h, alertname: TkcoordBackupOld, exp_alerts: []}
       - eval_time: 26h10m
         alertname: TkcoordBackupOld
-        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold'}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day, or a node's continuous backups fail: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold'}}]
   - name: TkcoordEnvoyRefused
     interval: 15s
     input_series:

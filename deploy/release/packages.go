@@ -129,6 +129,8 @@ func (p *linuxPackage) install(f file) (err error) {
 		e.data = bytes.ReplaceAll(f.data, []byte("/usr/local/bin/"), []byte("/usr/bin/"))
 	case base == "tkcoord.sysusers":
 		e.name = "/usr/lib/sysusers.d/tkcoord.conf"
+	case base == "tkcoord.logrotate":
+		e.name, e.kind = "/etc/logrotate.d/tkcoord", "config|noreplace"
 	case dir == "systemd/" && path.Ext(base) == ".env": // Each service has a directory and a group with its name.
 		service := strings.TrimSuffix(base, ".env")
 		e.name, e.mode, e.kind, e.group = "/etc/"+service+"/"+base, 0o640, "config|noreplace", service

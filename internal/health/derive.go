@@ -60,8 +60,12 @@ type Facts struct {
 	InvalidFiles    []FileProblem
 	// PolicyFileProblem says why the node has not applied its policy file, and PolicyFileAdvice what to do. Both may be empty.
 	PolicyFileProblem, PolicyFileAdvice string
-	// BackupProblem says why the node's latest scheduled backup has failed, or is empty.
-	BackupProblem string
+	// BackupDir is the directory of the node's backups, and BackupProblem says why those are not up to date. Both may be empty.
+	// IsRolledBack is true if the problem is that the backups have a newer history than the node.
+	BackupDir, BackupProblem string
+	IsRolledBack             bool
+	// JournalGaps has the gaps in the node's journal that no other node covers, and that no operator has accepted.
+	JournalGaps []*tkcoordv1.JournalGap
 	// JournalProblem says why the node cannot write its journal. UnjournaledPolicy names a policy that needs a journal, if the node has
 	// none. Both may be empty.
 	JournalProblem, UnjournaledPolicy string

@@ -32,17 +32,8 @@ func (d *derivation) addFiles() {
 		d.add(PolicyFileRefused, "it keeps its earlier policies, because it has refused its policy file: "+d.PolicyFileProblem,
 			d.PolicyFileAdvice)
 	}
-	if d.BackupProblem != "" {
-		d.add(BackupFailed, "its latest backup has failed: "+d.BackupProblem, "repair the directory of --backup-dir; the node tries again")
-	}
-	if d.UnjournaledPolicy != "" {
-		d.add(JournalMissing, "policy "+d.UnjournaledPolicy+" has `journal: true`, but the node writes no journal",
-			"restart the node with --journal FILE; see docs/operators/journal.md")
-	}
-	if d.JournalProblem != "" {
-		d.add(JournalFailed, "it cannot write its journal: "+d.JournalProblem,
-			"repair the file of --journal, which needs no restart; the node keeps the lines until its queue is full")
-	}
+	d.addBackups()
+	d.addJournal()
 	for _, flag := range slices.Sorted(maps.Keys(d.DifferingFiles)) {
 		nodes := strings.Join(slices.Sorted(slices.Values(d.DifferingFiles[flag])), " and ")
 		d.add(FileDiffers, fmt.Sprintf("its file of --%s differs from that of %s", flag, nodes),

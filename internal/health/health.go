@@ -57,6 +57,8 @@ const (
 	FileDiffers         Cause = "file-differs"
 	PolicyFileRefused   Cause = "policy-file-refused"
 	BackupFailed        Cause = "backup-failed"
+	RolledBack          Cause = "rolled-back"
+	JournalGap          Cause = "journal-gap"
 	JournalMissing      Cause = "journal-missing"
 	JournalFailed       Cause = "journal-failed"
 )
@@ -124,7 +126,9 @@ var causes = map[Cause]traits{
 	FileInvalid:         {title: "A file of a node is invalid"},
 	FileDiffers:         {title: "A file differs between nodes"},
 	PolicyFileRefused:   {title: "The policy file was not applied"},
-	BackupFailed:        {title: "A backup has failed"},
+	BackupFailed:        {title: "The backups are not up to date"},
+	RolledBack:          {title: "The backups are newer than a node's data"},
+	JournalGap:          {title: "A journal lacks lines"},
 	JournalMissing:      {title: "A node has no journal"},
 	JournalFailed:       {title: "A node cannot write its journal"},
 }

@@ -1,7 +1,11 @@
 package journal
 
 import (
+	"encoding/json"
 	"fmt"
+	"io"
+	"regexp"
+	"strconv"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -62,6 +66,40 @@ const lastInEntry = 9_999_999
 // sort in the order of its log.
 func formatID(at fsm.JournalPosition, i int) string {
 	return fmt.Sprintf("%s-%014d-%015d-%07d", at.ClusterID, at.Generation, at.Index, i)
+}
+
+// firstIDAfter returns the lowest ID that the entry after a position can have.
+func firstIDAfter(at fsm.JournalPosition) string {
+	at.Index++
+	return formatID(at, 0)
+}
+
+var idPattern = regexp.MustCompile(`^(.*?)-(\d{14})-(\d{15,})-\d{7}`)
+
+// ParseID returns the entry of the line with the given ID.
+func ParseID(id string) (at fsm.JournalPosition, ok bool) {
+	parts := idPattern.FindStringSubmatch(id)
+	if parts == nil {
+		return at, false
+	}
+	generation, generationErr := strconv.ParseUint(parts[2], 10, 64)
+	index, indexErr := strconv.ParseUint(parts[3], 10, 64)
+	return fsm.JournalPosition{ClusterID: parts[1], Generation: generation, Index: index}, generationErr == nil && indexErr == nil
+}
+
+// newEncoder returns an encoder for values of Line, each of which can be encoded.
+func newEncoder(w io.Writer) *json.Encoder {
+	e := json.NewEncoder(w)
+	e.SetEscapeHTML(false)
+	return e
+}
+
+// recoveryLine returns the first line of the generation of m, which must have been recovered.
+func recoveryLine(m *fsm.Machine) *Line {
+	first := fsm.JournalPosition{ClusterID: m.ClusterID(), Generation: m.Generation()}
+	return &Line{
+		ID: formatID(first, 0), TimeMs: int64(m.Recovery().At), Kind: KindRecovery, RestoredTo: formatID(m.RecoveredFrom(), lastInEntry),
+	}
 }
 
 // convertLine returns the JSON form of a line of the state machine. now is the cluster clock of its entry.

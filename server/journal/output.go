@@ -5,6 +5,8 @@ import (
 	"errors"
 	"io"
 	"os"
+	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -17,6 +19,8 @@ const (
 	atomicPipeBytes = 4096
 	// maxLineBytes exceeds the length of any line.
 	maxLineBytes = 64 << 10
+	// lineStart is how each line begins.
+	lineStart = `{"id":"`
 )
 
 // An output is the file or the stream of a journal. Only interrupt may run concurrently with its other methods.
@@ -32,6 +36,13 @@ type output struct {
 	sent int
 	// syncErr is the error of a sync since the last call of takeSyncError. Lines that were written before it may be lost.
 	syncErr error
+
+	// size is how many bytes the node has left in the regular file at path, and tail has the last markBytes of them.
+	size int64
+	tail []byte
+	// onEnd is called when the file at path has been rotated, or has been changed by something else, and so is no longer the one that the
+	// node has written to. It may be nil.
+	onEnd func(isChanged bool)
 }
 
 // use makes w the stream.
@@ -46,13 +57,18 @@ func (o *output) use(w io.Writer) {
 
 func (o *output) isRegular() bool { return o.info != nil && o.info.Mode().IsRegular() }
 
-// follow opens the file at o.path unless it is open, as it is not after a rotation.
+// follow opens the file at o.path unless it is open, and is as the node has left it.
 func (o *output) follow() error {
 	if o.path == "" {
 		return nil
 	}
-	if info, err := os.Stat(o.path); err == nil && o.info != nil && os.SameFile(info, o.info) {
+	info, err := os.Stat(o.path)
+	if err == nil && o.info != nil && os.SameFile(info, o.info) && !o.hasOtherSize(info) {
 		return nil
+	}
+	if o.isWatched() {
+		info, err := o.file.Load().Stat()
+		o.onEnd(err != nil || isDeleted(info) || o.hasOtherSize(info))
 	}
 	o.sync()
 	o.close()
@@ -62,11 +78,76 @@ func (o *output) follow() error {
 		return err
 	}
 	o.use(f)
-	if err := o.removeTornLine(); err != nil {
+	if err := errors.Join(o.removeTornLine(), o.readEnd()); err != nil {
 		o.close()
 		return err
 	}
 	return nil
+}
+
+// isWatched reports whether the output is a regular file to which only this node should write.
+func (o *output) isWatched() bool { return o.path != "" && o.onEnd != nil && o.isRegular() }
+
+func (o *output) hasOtherSize(info os.FileInfo) bool { return o.isWatched() && info.Size() != o.size }
+
+// readEnd sets o.size and o.tail for a file that has just been opened.
+func (o *output) readEnd() error {
+	o.size, o.tail = 0, nil
+	if !o.isRegular() {
+		return nil
+	}
+	info, err := o.file.Load().Stat()
+	if err != nil {
+		return err
+	}
+	o.size = info.Size()
+	o.tail, err = readTail(o.path, o.size, markBytes)
+	return err
+}
+
+// noteAppended updates o.size and o.tail for bytes that have stayed in the file.
+func (o *output) noteAppended(b []byte) {
+	o.size += int64(len(b))
+	o.tail = append(o.tail, b[max(0, len(b)-markBytes):]...)
+	o.tail = o.tail[:copy(o.tail, o.tail[max(0, len(o.tail)-markBytes):])]
+}
+
+// findNewestID returns the highest ID among the last lines of the journal at path, or "". If that file has no lines, it reads the file that
+// was rotated last, provided that its name begins in the same way.
+func findNewestID(path string) string {
+	if newest := findNewestIDIn(path); newest != "" || path == "" {
+		return newest
+	}
+	var rotated os.FileInfo
+	files, _ := os.ReadDir(filepath.Dir(path)) // A directory that cannot be read has no IDs.
+	for _, f := range files {
+		if f.Name() == filepath.Base(path) || !strings.HasPrefix(f.Name(), filepath.Base(path)) {
+			continue
+		}
+		if info, err := f.Info(); err == nil && (rotated == nil || info.ModTime().After(rotated.ModTime())) {
+			rotated = info
+		}
+	}
+	if rotated == nil {
+		return ""
+	}
+	return findNewestIDIn(filepath.Join(filepath.Dir(path), rotated.Name()))
+}
+
+// findNewestIDIn implements findNewestID for one file.
+func findNewestIDIn(path string) (newest string) {
+	info, err := os.Stat(path)
+	if err != nil || !info.Mode().IsRegular() {
+		return ""
+	}
+	tail, _ := readTail(path, info.Size(), maxLineBytes) // Text that cannot be read has no IDs.
+	for line := range bytes.Lines(tail) {
+		rest, isLine := bytes.CutPrefix(line, []byte(lineStart))
+		if id, _, isWhole := bytes.Cut(rest, []byte(`"`)); isLine && isWhole {
+			newest = max(newest, string(id))
+		}
+	}
+	return newest
 }
 
 // removeTornLine removes an incomplete line that a crash has left at the end of the file. It keeps any other text, and ends its line.
@@ -74,22 +155,16 @@ func (o *output) removeTornLine() error {
 	if !o.isRegular() || o.info.Size() == 0 {
 		return nil
 	}
-	r, err := os.Open(o.path)
+	tail, err := readTail(o.path, o.info.Size(), maxLineBytes)
 	if err != nil {
-		return err
-	}
-	tail := make([]byte, min(o.info.Size(), maxLineBytes))
-	_, err = r.ReadAt(tail, o.info.Size()-int64(len(tail)))
-	if err := errors.Join(err, r.Close()); err != nil {
 		return err
 	}
 	tail = tail[bytes.LastIndexByte(tail, '\n')+1:]
 	if len(tail) == 0 {
 		return nil
 	}
-	const start = `{"id":"`
-	text := bytes.TrimRight(tail[:min(len(tail), len(start))], "\x00") // A power failure can leave zeros.
-	if bytes.HasPrefix([]byte(start), text) && o.truncateBy(len(tail)) {
+	text := bytes.TrimRight(tail[:min(len(tail), len(lineStart))], "\x00") // A power failure can leave zeros.
+	if bytes.HasPrefix([]byte(lineStart), text) && o.truncateBy(len(tail)) {
 		return nil
 	}
 	_, err = io.WriteString(o.stream, "\n")
@@ -112,21 +187,25 @@ func (o *output) truncateBy(n int) bool {
 
 // write writes whole lines, and returns the number of bytes in those that it has completed. After an error, the next call must begin
 // with the remaining lines. A regular file then ends with a whole line, and any other stream gets the rest of its incomplete line.
+// The caller must have called follow.
 func (o *output) write(lines []byte) (done int, _ error) {
-	if err := o.follow(); err != nil {
-		return 0, err
-	}
 	for done < len(lines) {
 		piece := lines[done:]
 		if !o.isRegular() {
 			piece = cutPiece(piece)
 		}
 		n, err := o.stream.Write(piece[o.sent:])
-		n += o.sent
+		before := o.sent
+		n += before
 		whole := bytes.LastIndexByte(piece[:n], '\n') + 1
 		done, o.sent = done+whole, n-whole
 		if o.sent > 0 && o.truncateBy(o.sent) {
 			o.sent = 0
+		}
+		if kept := whole + o.sent; kept >= before {
+			o.noteAppended(piece[before:kept])
+		} else if o.isWatched() { // An earlier part of the line was removed too.
+			err = errors.Join(err, o.readEnd())
 		}
 		if err != nil {
 			return done, err

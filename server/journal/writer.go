@@ -3,19 +3,21 @@
 // The node never waits for the file. It hands the lines of each entry to a bounded queue, and one goroutine writes them. Each entry
 // that the node passes has either its lines in the file, or a line that names a gap around it. To keep that true across a crash, the
 // Writer stores a checkpoint in the data directory: the entry up to which the file is complete and synced. After a restart, the log
-// supplies the lines of later entries again, and those that only a snapshot covers are a gap.
+// supplies the lines of later entries again, and those that only a snapshot covers are a gap. A [Record] keeps each gap open until
+// other nodes are known to have its lines, or an operator has accepted it.
 //
 // This package is not a stable API.
 package journal
 
 import (
 	"bytes"
-	"encoding/json"
+	"cmp"
 	"errors"
+	"fmt"
+	"hash/crc32"
 	"io"
 	"log/slog"
 	"maps"
-	"os"
 	"path/filepath"
 	"sync"
 	"syscall"
@@ -23,7 +25,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // Config says where a node writes its journal. The zero value means that the node has none.
@@ -32,6 +33,8 @@ type Config struct {
 	Path string
 	// Stream receives the lines if Path is empty.
 	Stream io.Writer
+	// IsShared is true if other nodes append to the file too. The Writer then does not notice that something else has changed it.
+	IsShared bool
 	// QueueBytes bounds the memory of the lines that wait to be written. 0 selects 16 MiB, which is about 60,000 lines.
 	QueueBytes int
 }
@@ -39,26 +42,15 @@ type Config struct {
 // IsEnabled reports whether the node has a journal.
 func (c *Config) IsEnabled() bool { return c.Path != "" || c.Stream != nil }
 
-// A GapReason says why a node has not written some lines.
-type GapReason string
-
-const (
-	// GapOverflow means that the queue was full, because the file was too slow or could not be written.
-	GapOverflow GapReason = "overflow"
-	// GapSnapshot means that the node has got the state from a snapshot, and has not applied the entries.
-	GapSnapshot GapReason = "snapshot"
-	// GapSync means that the lines were written, but may not have reached the disk.
-	GapSync GapReason = "sync"
-)
-
 const (
 	defaultQueueBytes = 16 << 20
 	// chunkBytes is about the size of the largest write.
 	chunkBytes = 64 << 10
-	// checkpointFile is the name of the checkpoint in the data directory. The Writer saves it with each snapshot, when it is closed,
-	// and after every checkpointLines lines, which bounds the lines that a restart repeats.
-	checkpointFile  = "journal-checkpoint"
+	// The Writer saves the checkpoint with each snapshot, gap and rotation, when it is closed, and after every checkpointLines lines,
+	// which bounds the lines that a restart repeats.
 	checkpointLines = 10_000
+	// watchInterval is how often an idle Writer looks at its file.
+	watchInterval = time.Second
 	// retryInterval is the pause after a failed write.
 	retryInterval = time.Second
 	// gracePeriod bounds how long Start and Close give the file to respond.
@@ -80,9 +72,10 @@ type item struct {
 
 // A Writer implements transport.Journal. Its methods are safe for concurrent use.
 type Writer struct {
-	node, checkpointPath string
-	maxQueued            int
-	log                  *slog.Logger
+	node      string
+	record    *Record
+	maxQueued int
+	log       *slog.Logger
 
 	wake     chan struct{} // has a token if there may be work
 	stopping chan struct{} // closed by Close
@@ -92,6 +85,11 @@ type Writer struct {
 	out     output
 	saved   fsm.JournalPosition // the checkpoint
 	unsaved int                 // the number of lines since the checkpoint
+	// written is the entry up to which the queue has been written, and mark describes the file with the latest lines.
+	written fsm.JournalPosition
+	mark    fileMark
+	// isMarkChecked is true once the file in the checkpoint of the previous process has been looked for.
+	isMarkChecked bool
 
 	mu    sync.Mutex // guards the fields below, and is never held during I/O
 	queue []item
@@ -99,9 +97,14 @@ type Writer struct {
 	passed          fsm.JournalPosition
 	now             clock.Millis
 	wantsCheckpoint bool
-	// isAbandoned is true once Close has returned. The data directory may then belong to another Writer.
+	// restoredTo is zero unless the node was restored from backups that reach this entry, and knows nothing of the earlier journal.
+	restoredTo fsm.JournalPosition
+	// isStarted is true once Start no longer waits for the file. rollbackErr is nil unless the file was found to be ahead before that.
+	isStarted   bool
+	rollbackErr error
+	// isAbandoned is true once Close has returned. The file may then belong to another Writer.
 	isAbandoned bool
-	busySince   time.Time // when the current write began, or zero
+	busySince   time.Time // when the current use of the file began, or zero
 	status      Status
 }
 
@@ -117,45 +120,163 @@ type Status struct {
 }
 
 // New returns the Writer of the named node, which queues lines until Start is called. The caller must call Close.
-func New(cfg Config, node, dataDir string, log *slog.Logger) *Writer {
+func New(cfg Config, node string, record *Record, log *slog.Logger) *Writer {
 	w := &Writer{
-		node: node, checkpointPath: filepath.Join(dataDir, checkpointFile), maxQueued: cfg.QueueBytes, log: log,
+		node: node, record: record, maxQueued: cfg.QueueBytes, log: log,
 		wake: make(chan struct{}, 1), stopping: make(chan struct{}), out: output{path: cfg.Path},
-		status: Status{Gaps: map[GapReason]int64{GapOverflow: 0, GapSnapshot: 0, GapSync: 0}},
+		status: Status{Gaps: map[GapReason]int64{GapOverflow: 0, GapSnapshot: 0, GapSync: 0, GapChanged: 0}},
 	}
 	if w.maxQueued == 0 {
 		w.maxQueued = defaultQueueBytes
 	}
 	if cfg.Path == "" {
 		w.out.use(cfg.Stream)
+	} else if !cfg.IsShared {
+		w.out.onEnd = w.endFile
 	}
-	// Without a readable checkpoint, the Writer assumes that no line has been written.
-	if text, err := os.ReadFile(w.checkpointPath); err == nil && json.Unmarshal(text, &w.saved) == nil {
-		w.passed = w.saved
-	}
+	record.mu.Lock()
+	defer record.mu.Unlock()
+	at := record.stored.JournalPosition
+	w.saved, w.written, w.passed, w.mark, record.isStopped = at, at, at, record.stored.File, false
 	return w
 }
 
+// ErrRolledBack means that the file has lines of entries that the node's log lacks. New lines would get the same IDs.
+var ErrRolledBack = errors.New("the data directory has an older history than the journal")
+
 // Start opens the file and begins to write. It fails if the path is unusable. It does not fail if the disk is full, a named pipe has no
 // reader or the file system does not respond, because a node must not depend on those.
-func (w *Writer) Start() error {
+//
+// logEnd is zero unless the node's log is known to have all entries of the cluster, and is then its last entry. Start fails with
+// ErrRolledBack if the file has later lines.
+func (w *Writer) Start(logEnd fsm.JournalPosition) error {
 	w.done = make(chan struct{})
 	opened := make(chan error, 1)
 	go func() {
 		defer close(w.done)
 		defer w.out.close()
-		opened <- w.out.follow()
-		w.run()
-	}()
-	select {
-	case err := <-opened:
-		mayPass := errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, syscall.ENXIO)
-		if !mayPass {
-			return err
+		err := w.open(logEnd)
+		opened <- err
+		if !errors.Is(err, ErrRolledBack) {
+			w.run()
 		}
+	}()
+	var err error
+	select {
+	case err = <-opened:
 	case <-time.After(gracePeriod):
 	}
+	w.mu.Lock()
+	w.isStarted = true
+	err = cmp.Or(w.rollbackErr, err)
+	w.mu.Unlock()
+	mayPass := errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, syscall.ENXIO)
+	if err != nil && !mayPass {
+		return err
+	}
+	// From now on, a restart knows that the node has had a journal.
+	w.logSaveError(w.record.save(func(*checkpoint) bool { return w.record.isFirstUse }))
 	return nil
+}
+
+// open implements Start in the Writer's goroutine. If it finds a rollback only after Start has returned, it records a gap instead.
+func (w *Writer) open(logEnd fsm.JournalPosition) error {
+	endBusy := w.beginBusy()
+	newest, _ := ParseID(findNewestID(w.out.path))
+	endBusy()
+	if logEnd.ClusterID != "" && newest.ClusterID == logEnd.ClusterID && Compare(newest, logEnd) > 0 {
+		w.mu.Lock()
+		if w.isStarted {
+			w.addGap(GapRollback, logEnd, newest)
+		} else {
+			const format = "%w: that has lines of entry %d, and the node's log ends at %d"
+			w.rollbackErr = fmt.Errorf(format, ErrRolledBack, newest.Index, logEnd.Index)
+		}
+		err := w.rollbackErr
+		w.mu.Unlock()
+		if err != nil {
+			return err
+		}
+	}
+	w.noteRestore(newest)
+	return w.follow()
+}
+
+// beginBusy makes Status report an error if the caller has not called the result within stallTimeout.
+func (w *Writer) beginBusy() (end func()) {
+	set := func(since time.Time) {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.busySince = since
+	}
+	set(time.Now())
+	return func() { set(time.Time{}) }
+}
+
+func (w *Writer) logSaveError(err error) {
+	if err != nil {
+		w.log.Warn("failed to save the checkpoint of the journal", "err", err)
+	}
+}
+
+// noteRestore opens a gap for the lines that the lost node may not have written. newest is the last entry with lines in the file.
+func (w *Writer) noteRestore(newest fsm.JournalPosition) {
+	w.mu.Lock()
+	restoredTo := w.restoredTo
+	w.mu.Unlock()
+	if newest.ClusterID != restoredTo.ClusterID {
+		newest = fsm.JournalPosition{ClusterID: restoredTo.ClusterID}
+	}
+	// The entry newest may have further lines.
+	if restoredTo != (fsm.JournalPosition{}) && Compare(newest, restoredTo) <= 0 {
+		w.record.add(Gap{From: formatID(newest, 0), To: formatID(restoredTo, lastInEntry), Reason: GapSnapshot})
+	}
+}
+
+// follow calls output.follow, and keeps w.mark up to date.
+func (w *Writer) follow() error {
+	defer w.beginBusy()()
+	if err := w.out.follow(); err != nil {
+		return err
+	}
+	if !w.isMarkChecked {
+		w.isMarkChecked = true
+		isContinued := w.out.isWatched() && w.mark.Path == absolutePath(w.out.path) && w.mark.matches(w.mark.Path)
+		if !isContinued {
+			w.endFile(w.mark.Size > 0 && !w.mark.isFound())
+		}
+		// NB: This precedes the first write, which a start after a crash would otherwise take for a change by something else.
+		w.logSaveError(w.record.save(func(c *checkpoint) bool {
+			c.File.IsFinal, w.mark.IsFinal = false, false
+			return true
+		}))
+	}
+	if w.out.isWatched() && w.mark.Path == "" {
+		w.mark.Path = absolutePath(w.out.path)
+	}
+	return nil
+}
+
+func absolutePath(path string) string {
+	if absolute, err := filepath.Abs(path); err == nil {
+		return absolute
+	}
+	return path
+}
+
+// endFile must be called when the marked file gets no more lines. If isChanged is true, all its lines become a gap.
+func (w *Writer) endFile(isChanged bool) {
+	w.mu.Lock()
+	if isChanged && w.passed != w.mark.After {
+		w.addGap(GapChanged, w.mark.After, w.passed)
+	}
+	w.wantsCheckpoint = true
+	w.signal()
+	w.mu.Unlock()
+	if isChanged {
+		w.log.Warn("something else has changed or deleted the journal; to rotate it, rename it", "file", w.mark.Path)
+	}
+	w.mark = fileMark{After: w.written}
 }
 
 // Close writes the queued lines and saves the checkpoint, as far as the file takes them without delay. The node writes the others, or
@@ -171,8 +292,9 @@ func (w *Writer) Close() {
 		w.out.interrupt()
 	}
 	w.mu.Lock()
-	defer w.mu.Unlock()
 	w.isAbandoned = true
+	w.mu.Unlock()
+	w.record.Close()
 }
 
 // Status returns the current status.
@@ -224,14 +346,23 @@ func (w *Writer) SkipTo(m *fsm.Machine) {
 	if w.hasPassed(at) {
 		return
 	}
-	if from := m.RecoveredFrom(); from.Generation != 0 && !w.isInGenerationOf(at) {
-		first := fsm.JournalPosition{ClusterID: at.ClusterID, Generation: at.Generation}
-		w.enqueue(item{own: &Line{
-			ID: formatID(first, 0), TimeMs: int64(m.Recovery().At), Kind: KindRecovery, RestoredTo: formatID(from, lastInEntry),
-		}})
+	from := m.RecoveredFrom()
+	isNewGeneration := from.Generation != 0 && !w.isInGenerationOf(at)
+	if isNewGeneration {
+		w.enqueue(item{own: recoveryLine(m)})
 	}
 	w.now, w.wantsCheckpoint = m.Now(), true
-	w.addGap(GapSnapshot, w.passed, at)
+	gap := w.addGapLine(GapSnapshot, w.passed, at)
+	// No operator expects lines from before the node has joined, or from before it has first had a journal.
+	gap.IsSettled = w.record.isFirstUse && w.passed == fsm.JournalPosition{}
+	// A recovery writes a snapshot whose clock has not advanced yet. Only the recovered node has that snapshot before it starts.
+	switch isOwnRecovery := isNewGeneration && !w.isStarted && m.Now() == m.Recovery().At; {
+	case isOwnRecovery && gap.IsSettled:
+		w.restoredTo = from
+	case isOwnRecovery: // A recovery has no lines itself, and discards the entries after from.
+		gap.To, gap.IsSettled = formatID(from, lastInEntry), Compare(w.passed, from) >= 0
+	}
+	w.record.add(gap)
 	w.passed = at
 }
 
@@ -243,14 +374,19 @@ func (w *Writer) Checkpoint() {
 	w.signal()
 }
 
-// addGap queues a line that names the entries after one position and up to another as missing. It extends a gap with the same reason at
-// the end of the queue instead, so that gaps take bounded memory. w.mu must be held.
+// addGap calls addGapLine, and records an open gap. w.mu must be held.
 func (w *Writer) addGap(reason GapReason, after, upTo fsm.JournalPosition) {
+	w.record.add(w.addGapLine(reason, after, upTo))
+	w.wantsCheckpoint = w.wantsCheckpoint || reason != GapSync // A sync that has failed is not repeated at once.
+}
+
+// addGapLine queues a line that names the entries after one position and up to another as missing, and returns that gap. It extends a
+// gap with the same reason at the end of the queue instead, so that gaps take bounded memory. w.mu must be held.
+func (w *Writer) addGapLine(reason GapReason, after, upTo fsm.JournalPosition) Gap {
 	if after.ClusterID != upTo.ClusterID {
 		after = fsm.JournalPosition{ClusterID: upTo.ClusterID}
 	}
-	after.Index++
-	from, to := formatID(after, 0), formatID(upTo, lastInEntry)
+	from, to := firstIDAfter(after), formatID(upTo, lastInEntry)
 	gap := w.findTrailingGap(reason)
 	if gap == nil {
 		gap = &Line{Kind: KindGap, Node: w.node, Reason: reason, From: from}
@@ -259,6 +395,7 @@ func (w *Writer) addGap(reason GapReason, after, upTo fsm.JournalPosition) {
 	}
 	gap.From, gap.To = min(gap.From, from), max(gap.To, to)
 	gap.ID, gap.TimeMs = gap.To+"-"+w.node+"-"+string(reason), int64(w.now)
+	return Gap{From: from, To: to, Reason: reason}
 }
 
 // findTrailingGap returns a queued gap with the given reason that no line of the state machine follows, or nil. w.mu must be held.
@@ -286,11 +423,16 @@ func (w *Writer) signal() {
 
 // run writes the queue until the Writer is closed.
 func (w *Writer) run() {
+	ticker := time.NewTicker(watchInterval)
+	defer ticker.Stop()
 	for isStopping := false; !isStopping; {
 		select {
 		case <-w.wake:
+		case <-ticker.C:
+			_ = w.follow() // The next write reports the error.
 		case <-w.stopping:
 			isStopping = true
+			_ = w.follow()
 		}
 		w.mu.Lock()
 		items, passed, wantsCheckpoint := w.queue, w.passed, w.wantsCheckpoint
@@ -299,8 +441,10 @@ func (w *Writer) run() {
 		if !w.writeItems(items) {
 			return
 		}
+		w.written = passed
+		w.record.noteWritten(passed)
 		if wantsCheckpoint || isStopping || w.unsaved >= checkpointLines {
-			w.saveCheckpoint(passed)
+			w.saveCheckpoint(isStopping)
 		}
 	}
 }
@@ -308,8 +452,7 @@ func (w *Writer) run() {
 // writeItems writes the lines of items. It returns false if the Writer was closed before the file took them all.
 func (w *Writer) writeItems(items []item) bool {
 	var text bytes.Buffer
-	encoder := json.NewEncoder(&text)
-	encoder.SetEscapeHTML(false)
+	encoder := newEncoder(&text)
 	queuedBytes := 0
 	for i, x := range items {
 		if x.own != nil {
@@ -339,13 +482,17 @@ func (w *Writer) writeItems(items []item) bool {
 func (w *Writer) writeText(text []byte) bool {
 	for {
 		w.mu.Lock()
-		w.busySince = time.Now()
 		isAbandoned := w.isAbandoned
 		w.mu.Unlock()
 		if isAbandoned {
 			return false
 		}
-		n, err := w.out.write(text)
+		n, err := 0, w.follow()
+		if err == nil {
+			endBusy := w.beginBusy()
+			n, err = w.out.write(text)
+			endBusy()
+		}
 		w.recordWrite(bytes.Count(text[:n], []byte{'\n'}), err)
 		if err == nil {
 			return true
@@ -365,7 +512,7 @@ func (w *Writer) recordWrite(lines int, err error) {
 	w.mu.Lock()
 	hadFailed := w.status.Err != nil
 	w.status.Lines += int64(lines)
-	w.status.Err, w.busySince = err, time.Time{}
+	w.status.Err = err
 	w.mu.Unlock()
 	switch {
 	case err != nil && !hadFailed:
@@ -375,26 +522,28 @@ func (w *Writer) recordWrite(lines int, err error) {
 	}
 }
 
-// saveCheckpoint syncs the file, and stores that it is complete up to a position. If the sync fails, the lines since the last
-// checkpoint become a gap.
-func (w *Writer) saveCheckpoint(at fsm.JournalPosition) {
-	if at == w.saved {
-		return
-	}
+// saveCheckpoint syncs the file, and stores that it is complete up to w.written. If the sync fails, the lines since the last
+// checkpoint become a gap. isFinal is true if the Writer writes no more.
+func (w *Writer) saveCheckpoint(isFinal bool) {
+	endBusy := w.beginBusy()
 	w.out.sync()
+	endBusy()
 	w.unsaved = 0
 	err := w.out.takeSyncError()
-	w.mu.Lock()
-	if err != nil {
-		w.addGap(GapSync, w.saved, at)
+	if err != nil && w.saved != w.written {
+		w.mu.Lock()
+		w.addGap(GapSync, w.saved, w.written)
+		w.mu.Unlock()
 	}
-	isAbandoned := w.isAbandoned
-	w.mu.Unlock()
-	if err == nil && !isAbandoned {
-		text, _ := json.Marshal(at) // A position can always be encoded.
-		w.saved, err = at, store.WriteFile(w.checkpointPath, text)
+	if w.out.isWatched() {
+		w.mark.Size, w.mark.TailSum, w.mark.IsFinal = w.out.size, crc32.ChecksumIEEE(w.out.tail), isFinal
 	}
-	if err != nil {
-		w.log.Warn("failed to save the checkpoint of the journal", "err", err)
+	if err == nil {
+		w.saved = w.written
+		err = w.record.save(func(c *checkpoint) bool {
+			c.JournalPosition, c.File = w.saved, w.mark
+			return true
+		})
 	}
+	w.logSaveError(err)
 }

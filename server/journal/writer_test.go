@@ -77,8 +77,8 @@ func (p slowPipe) Write(b []byte) (int, error) {
 
 func startWriter(t *testing.T, cfg Config, dataDir string) *Writer {
 	t.Helper()
-	w := New(cfg, "n1", dataDir, slog.New(slog.DiscardHandler))
-	if err := w.Start(); err != nil {
+	w := New(cfg, "n1", OpenRecord(dataDir), slog.New(slog.DiscardHandler))
+	if err := w.Start(fsm.JournalPosition{}); err != nil {
 		t.Fatal(err)
 	}
 	return w
@@ -151,7 +151,7 @@ func indexes(from, to int) string {
 func wantCheckpoint(t *testing.T, dataDir string, want uint64) {
 	t.Helper()
 	synctest.Wait()
-	if got := New(Config{}, "n1", dataDir, nil).saved.Index; got != want {
+	if got := OpenRecord(dataDir).stored.Index; got != want {
 		t.Errorf("the checkpoint is at entry %d, want %d", got, want)
 	}
 }
@@ -446,8 +446,8 @@ func TestStartRemovesATornLine(t *testing.T) {
 func TestStartRefusesAnUnusablePath(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, path := range []string{t.TempDir(), filepath.Join(t.TempDir(), "missing", "journal")} {
-			w := New(Config{Path: path}, "n1", t.TempDir(), slog.New(slog.DiscardHandler))
-			if err := w.Start(); err == nil {
+			w := New(Config{Path: path}, "n1", OpenRecord(t.TempDir()), slog.New(slog.DiscardHandler))
+			if err := w.Start(fsm.JournalPosition{}); err == nil {
 				t.Errorf("%s was accepted", path)
 			}
 			w.Close()

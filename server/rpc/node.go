@@ -40,7 +40,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		Stopping:     n.node.IsStopping(),
 		NeverVotes:   n.node.NeverVotes(),
 
-		RecentRequests: n.services.RecentRequests(),
+		RecentRequests: n.services.RecentRequests(), MissingJournalLines: n.services.MissingJournalLines(),
 
 		FileDigests: n.services.DigestFiles(), CertificateFingerprint: n.node.TLS().Fingerprint(),
 	}, nil

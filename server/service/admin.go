@@ -21,6 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/transport"
@@ -45,6 +46,8 @@ type Admin struct {
 	peers *clusterObserver
 	// policyFile is nil unless the node takes its policies from a file.
 	policyFile *PolicyFile
+	// journalRecord is Config.JournalRecord.
+	journalRecord *journal.Record
 	// isAuthDisabled is true if every caller may make every call.
 	isAuthDisabled bool
 	// deriveHealth is Services.Health.

@@ -52,6 +52,7 @@ const (
 	changeRollback       = "policy rollback"
 	changeClusterVersion = "raise-version"
 	changeClock          = "accept-clock"
+	changeJournalGaps    = "accept-gaps"
 	changeReopen         = "policy reopen"
 	changeReleaseAssumed = "policy release-assumed"
 	changeRevoke         = "policy revoke"
@@ -161,6 +162,7 @@ var auditedMethods = map[string]string{
 	tkcoordv1.Admin_TransferLeadership_FullMethodName:  transport.AuditTransfer,
 	tkcoordv1.Admin_RaiseClusterVersion_FullMethodName: changeClusterVersion,
 	tkcoordv1.Admin_AcceptClock_FullMethodName:         changeClock,
+	tkcoordv1.Admin_AcceptJournalGaps_FullMethodName:   changeJournalGaps,
 	tkcoordv1.Admin_Bootstrap_FullMethodName:           changeBootstrap,
 	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        changeSnapshot,
 	tkcoordv1.Admin_SetBounds_FullMethodName:           changeBounds,

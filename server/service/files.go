@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -93,8 +94,11 @@ func (s *Services) addFileFacts(f *health.Facts) {
 		f.DifferingFiles = *differing
 	}
 	f.PolicyFileProblem, f.PolicyFileAdvice = s.Admin.policyFile.describeRefusal()
-	if err := s.backupErr.Load(); err != nil && *err != nil {
-		f.BackupProblem = wire.ValidUTF8((*err).Error())
+	if backups := s.cfg.Backups; backups != nil {
+		f.BackupDir = backups.Dir()
+		if err := backups.Err(); err != nil {
+			f.BackupProblem, f.IsRolledBack = wire.ValidUTF8(err.Error()), errors.Is(err, backup.ErrRolledBack)
+		}
 	}
 	// Only other nodes, and the clients that they redirect, dial the advertised address.
 	isDialed := s.cfg.TLS != nil && !s.node.IsStandalone()

@@ -13,9 +13,9 @@ import (
 func (s *Services) Health() health.Report {
 	f := s.router.HealthFacts()
 	s.addFileFacts(&f)
-	s.addJournalFacts(&f)
 	f.ParentMismatch, f.MemoryBytes = s.node.ParentMismatch(), s.node.MemoryBytes()
 	f.Members, f.JoinRefusals = len(s.node.Members()), s.node.JoinRefusals()
+	s.addJournalFacts(&f)
 	holds, count := longestHolds(s.node)
 	f.Holds, f.UnlistedHolds = holds, count-int64(len(holds))
 	isAccepted, isRootOfRegions, now := false, false, s.node.ClusterTime()
@@ -50,23 +50,6 @@ func (s *Services) Health() health.Report {
 		f.ParentJoinProblem = p.Problem
 	}
 	return health.Derive(&f)
-}
-
-// addJournalFacts adds what is wrong with the node's journal to f.
-func (s *Services) addJournalFacts(f *health.Facts) {
-	if s.cfg.Journal != nil {
-		if err := s.cfg.Journal.Status().Err; err != nil {
-			f.JournalProblem = wire.ValidUTF8(err.Error())
-		}
-		return
-	}
-	for _, e := range s.cfg.Catalog.Current().All {
-		isCountedHere := !e.IsInherited || e.Fallback != nil
-		if e.Journal && isCountedHere {
-			f.UnjournaledPolicy = e.Name
-			return
-		}
-	}
 }
 
 // ServiceHealth returns the conditions that decide whether the node is ready and deciding. It is much

@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
@@ -48,8 +49,10 @@ type Config struct {
 	Files []ReloadedFile
 	// PolicyFile is the only source of the policies, unless it is nil.
 	PolicyFile *PolicyFile
-	// Journal is nil if the node has none.
-	Journal *journal.Writer
+	// Journal and Backups are nil if the node has none. JournalRecord exists in any case.
+	Journal       *journal.Writer
+	JournalRecord *journal.Record
+	Backups       *backup.Writer
 
 	// Hub holds this node's monitoring data, and Recorder records every decision. Either may be nil.
 	Hub      *monitor.Hub
@@ -82,8 +85,6 @@ type Services struct {
 	roles access.Snapshot
 	// files is the result of listFiles.
 	files []ReloadedFile
-	// backupErr is the argument of the last call of SetBackupError. It is nil before the first call.
-	backupErr atomic.Pointer[error]
 	// differingFiles is health.Facts.DifferingFiles. It is nil before the first comparison.
 	differingFiles atomic.Pointer[map[string][]string]
 	// drain is closed when the node begins to shut down.
@@ -122,7 +123,7 @@ func New(cfg Config) *Services {
 	s.Observe = &Observe{node: node.ID(), hub: cfg.Hub, denials: denials, drain: s.drain}
 	s.Admin = &Admin{
 		node: node, catalog: cfg.Catalog, router: router, parent: cfg.Parent, audit: s.audit, scans: scans, waiters: cfg.Waiters,
-		saving: make(chan struct{}, 1), policyFile: cfg.PolicyFile, isAuthDisabled: cfg.IsAuthDisabled,
+		saving: make(chan struct{}, 1), policyFile: cfg.PolicyFile, journalRecord: cfg.JournalRecord, isAuthDisabled: cfg.IsAuthDisabled,
 		deriveHealth: s.Health, checkSafeToStop: s.CheckSafeToStop, monitor: s.Monitor, hub: cfg.Hub, peers: peers,
 		log: cfg.Log, drain: s.drain,
 	}
@@ -140,6 +141,7 @@ func (s *Services) Run(ctx context.Context) {
 	var tasks sync.WaitGroup
 	tasks.Go(func() { s.reportLocality(ctx) })
 	tasks.Go(func() { s.compareWithPeers(ctx) })
+	tasks.Go(func() { s.settleCoveredGaps(ctx) })
 	tasks.Go(func() { s.Edges.runRenewals(ctx) })
 	tasks.Go(func() { logHolds(ctx, s.node, s.cfg.Log) })
 	tasks.Go(func() { s.audit.logRecords(ctx) })

@@ -97,7 +97,7 @@ var mayImport = map[string]string{
 	// The steps that all front ends share.
 	"server/guard": domainAndAPI + " " + callBasics + " internal/capacity internal/security/handshake " +
 		"internal/deadline internal/security/pki internal/security/preauth server/internal/rpclimit",
-	"server/service": domainAndAPI + " " + callBasics + " server/route server/journal server/monitor " +
+	"server/service": domainAndAPI + " " + callBasics + " server/route server/backup server/journal server/monitor " +
 		"internal/capacity internal/health internal/security/pki",
 	"server/decide":   domain + " api/reason api/tkcoordv1 fsm transport server/admission internal/linger",
 	"server/upstream": domainAndAPI + " " + callBasics + " edge edge/embedded",
@@ -111,7 +111,8 @@ var mayImport = map[string]string{
 	"server/catalog":   domainAndAPI + " fsm transport server/decide internal/policyset",
 	"server/internal": domainAndAPI + " fsm transport server/admission server/decide internal/security/access " +
 		"internal/capacity",
-	"server/journal":   "clock escrow fsm transport/store",
+	"server/backup":    "clock policy fsm transport",
+	"server/journal":   "clock escrow fsm transport server/backup",
 	"server/monitor":   "policy policy/strategy",
 	"server/nodelease": domain + " api/tkcoordv1 edge edge/embedded",
 	"server/queue": domain + " api/tkcoordv1 fsm transport server/decide server/internal/rpcerr " +

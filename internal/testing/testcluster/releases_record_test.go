@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -66,7 +67,8 @@ func TestRecordRelease(t *testing.T) {
 // directory has a snapshot and later log entries. The region uses the other log store.
 func recordRelease(t *testing.T, dir string) {
 	time.Sleep(time.Until(time.Date(2027, time.January, 31, 12, 0, 0, 0, time.UTC)))
-	root := startRecoveredRoot(t)
+	backups := t.TempDir()
+	root := startRecoveredRoot(t, backups)
 	chargeKey(t, root, "tokens", "ann", 60)
 	root.Nodes[0].Stop()
 	time.Sleep(13 * time.Hour) // January ends.
@@ -88,12 +90,15 @@ func recordRelease(t *testing.T, dir string) {
 	m.Reservation = fmt.Sprint(callAPI(t, root, "/v1/reservations", `{"policy": "tokens", "key": "bob", "cost": 40}`)["id"])
 	callAPIOnce(t, root, "/v1/check", recordedCheck, "request-1")
 
+	time.Sleep(time.Second) // The root archives its last entries.
+	archiveDirectory(t, backups, filepath.Join(dir, continuousBackups))
+	m.Digests[continuousBackups] = restoreDirectory(t, backups).Freeze().Digest()
 	for _, c := range []*Cluster{root, eu} {
-		backup, archive := c.name+".snap", c.name+".zip"
-		check(t, os.WriteFile(filepath.Join(dir, backup), c.Backup(), 0o644))
+		snapshot, archive := c.name+".snap", c.name+".zip"
+		check(t, os.WriteFile(filepath.Join(dir, snapshot), c.Backup(), 0o644))
 		c.Nodes[0].Kill()
 		archiveDirectory(t, c.Nodes[0].config.Node.DataDir, filepath.Join(dir, archive))
-		for _, name := range []string{backup, archive} {
+		for _, name := range []string{snapshot, archive} {
 			m.Digests[name] = readState(t, filepath.Join(dir, name)).Freeze().Digest()
 		}
 	}
@@ -107,9 +112,10 @@ func recordRelease(t *testing.T, dir string) {
 }
 
 // startRecoveredRoot returns a cluster with real files that was restored from a backup. Only the policy held is still on its
-// recovery hold.
-func startRecoveredRoot(t *testing.T) *Cluster {
-	root := NewCluster(t, "version: 2\npolicies: {held: {strategy: gcra, limit: 10, period: 300d}}")
+// recovery hold. It keeps continuous backups in a directory.
+func startRecoveredRoot(t *testing.T, backups string) *Cluster {
+	root := NewCluster(t, "version: 2\npolicies: {held: {strategy: gcra, limit: 10, period: 300d}}",
+		WithServerConfig(func(cfg *server.Config) { cfg.Backups = backup.Config{Dir: backups, Every: 1000 * time.Hour, Keep: 1} }))
 	chargeKey(t, root, "held", "ann", 3)
 	root.Restore(root.Backup())
 	root.ApplyPolicies(recordedPolicies)

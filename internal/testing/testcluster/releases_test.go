@@ -16,6 +16,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -25,6 +26,8 @@ import (
 const (
 	releasesDir  = "testdata/releases"
 	manifestFile = "manifest.json"
+	// continuousBackups has the root's directory of backups, whose snapshot precedes all of recordedKeys.
+	continuousBackups = "backups.zip"
 )
 
 // A manifest describes the recorded data of a release.
@@ -88,7 +91,7 @@ func checkRelease(t *testing.T, dir string) {
 	var m manifest
 	check(t, json.Unmarshal(readFile(t, filepath.Join(dir, manifestFile)), &m))
 	for name, test := range map[string]func(*testing.T, string, manifest){
-		"states": checkStates, "upgrade": checkUpgrade, "restore": checkRestore,
+		"states": checkStates, "upgrade": checkUpgrade, "restore": checkRestore, "continuous backups": checkContinuousBackups,
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -157,6 +160,26 @@ func checkRestore(t *testing.T, dir string, _ manifest) {
 	root.RestoreForService(readFile(t, filepath.Join(dir, "test.snap")))
 	checkRecordedKeys(t, root)
 	checkKey(t, root, "held/ann", fields{"used": 3, "remaining": 7})
+}
+
+// checkContinuousBackups applies the root's archived entries, which must give the state that they gave in their release.
+func checkContinuousBackups(t *testing.T, dir string, m manifest) {
+	state := restoreDirectory(t, extractDirectory(t, filepath.Join(dir, continuousBackups)))
+	if got, want := state.Freeze().Digest(), m.Digests[continuousBackups]; got != want {
+		t.Errorf("the backups give a state with the digest %s, want %s", got, want)
+	}
+	root := newRoot(t)
+	root.createNodes(nil)
+	root.restore(state, true)
+	checkRecordedKeys(t, root)
+}
+
+func restoreDirectory(t *testing.T, dir string) *fsm.Machine {
+	contents, err := backup.List(dir)
+	check(t, err)
+	restored, err := contents.Restore(t.Context(), backup.Until{})
+	check(t, err)
+	return restored.Machine
 }
 
 // checkRecordedKeys repeats the recorded payment, which must have no effect, and compares all of recordedKeys.

@@ -30,16 +30,25 @@ func (c *Cluster) Backup() []byte {
 // "tkcoord snapshot restore" does. The cluster's policies are then on a recovery hold.
 func (c *Cluster) Restore(backup []byte) {
 	c.t.Helper()
-	c.restore(backup, false)
+	c.restore(c.readBackup(backup), false)
 }
 
 // RestoreForService is like Restore, but has the effect of "--choose service": no policy is put on hold.
 func (c *Cluster) RestoreForService(backup []byte) {
 	c.t.Helper()
-	c.restore(backup, true)
+	c.restore(c.readBackup(backup), true)
 }
 
-func (c *Cluster) restore(backup []byte, reopen bool) {
+func (c *Cluster) readBackup(backup []byte) *fsm.Machine {
+	c.t.Helper()
+	_, m, err := transport.ReadBackup(bytes.NewReader(backup))
+	if err != nil {
+		c.t.Fatalf("servertest: restore cluster %s: %v", c.name, err)
+	}
+	return m
+}
+
+func (c *Cluster) restore(m *fsm.Machine, reopen bool) {
 	c.t.Helper()
 	for _, n := range c.Nodes {
 		n.Kill()
@@ -47,13 +56,9 @@ func (c *Cluster) restore(backup []byte, reopen bool) {
 	n := c.Nodes[0]
 	c.Nodes = c.Nodes[:1]
 	n.config.Node.DataDir, n.config.Node.OpenDisk = filepath.Join(c.t.TempDir(), "restored"), server.DefaultConfig().Node.OpenDisk
-	_, m, err := transport.ReadBackup(bytes.NewReader(backup))
-	if err == nil {
-		now := clock.Millis(time.Now().UnixMilli())
-		note := fsm.AuditNote{Who: "servertest", Wall: now, What: transport.AuditRestore}
-		recovery := fsm.Recover{Generation: m.NextGeneration(now), To: now, Reopen: reopen, AuditNote: note}
-		err = transport.ApplyRecovery(m, m.Index(), recovery)
-	}
+	now := clock.Millis(time.Now().UnixMilli())
+	note := fsm.AuditNote{Who: "servertest", Wall: now, What: transport.AuditRestore}
+	err := transport.ApplyRecovery(m, m.Index(), fsm.Recover{Generation: m.NextGeneration(now), To: now, Reopen: reopen, AuditNote: note})
 	if err == nil {
 		err = transport.RestoreBackup(n.config.Node.DataDir, n.Name, m, n.config.Node.Log)
 	}

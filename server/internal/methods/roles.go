@@ -115,6 +115,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        operatorRoles, // A snapshot contains all request keys.
 	tkcoordv1.Admin_TransferLeadership_FullMethodName:  operatorRoles,
 	tkcoordv1.Admin_AcceptClock_FullMethodName:         operatorRoles,
+	tkcoordv1.Admin_AcceptJournalGaps_FullMethodName:   operatorRoles,
 	tkcoordv1.Admin_RemoveMember_FullMethodName:        operatorRoles,
 	tkcoordv1.Admin_RaiseClusterVersion_FullMethodName: operatorRoles,
 

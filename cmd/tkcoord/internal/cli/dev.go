@@ -101,6 +101,7 @@ turn. The demo fails as soon as its edges have exceeded a limit.`,
 				return usageError{err}
 			}
 			o.journal, a.stdout = configureJournal(o.journalPath, a.stdout, a.stderr)
+			o.journal.IsShared = true // The clusters of all regions write to it.
 			if alias != "" {
 				fmt.Fprintln(a.stdout, alias)
 			}

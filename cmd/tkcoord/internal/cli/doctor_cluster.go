@@ -146,8 +146,9 @@ var checksByCause = map[health.Cause]string{
 	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
 	health.PaidReserveLow: checkMemory, health.TooManyKeys: checkMemory, health.JoinRefused: checkMemory,
 	health.CertificateMismatch: checkCertificates, health.FileInvalid: checkFiles, health.FileDiffers: checkFiles,
-	health.PolicyFileRefused: checkFiles, health.BackupFailed: checkBackups,
-	health.JournalMissing: checkJournal, health.JournalFailed: checkJournal, health.SiteCritical: checkSites,
+	health.PolicyFileRefused: checkFiles, health.BackupFailed: checkBackups, health.RolledBack: checkBackups,
+	health.JournalMissing: checkJournal, health.JournalFailed: checkJournal, health.JournalGap: checkJournal,
+	health.SiteCritical: checkSites,
 }
 
 // defaultAdvice has the advice of each check for a condition that has none of its own.
@@ -480,7 +481,7 @@ func diskText(available, needed int64) string {
 }
 
 func (d *diagnosis) examineBackups(nodes []*nodeFacts, r *statusReport) {
-	advice := "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/operators/recovery.md."
+	advice := "Start the nodes with --backup-dir, or schedule tkcoord snapshot save --every; see Backups in docs/operators/recovery.md."
 	if r.isStandalone {
 		advice = "Start the node with --backup-dir; if it has that flag, see its log. See Backups in docs/operators/standalone.md."
 	}

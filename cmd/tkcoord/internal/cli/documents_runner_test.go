@@ -18,9 +18,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
-// repairProgram is the path of the program that docs/operators/journal.md runs.
-const repairProgram = "../../../../examples/repair/repair.py"
-
 // A reader executes one page of the documentation, in a clone of this repository with Go and
 // tkcoord on the PATH. Only the page's addresses are replaced (see the field replacer), so that
 // parallel tests do not collide. A fake ssh reaches the page's machines, and a fake systemctl stops
@@ -99,7 +96,7 @@ home=%q/${to%%%%:*}
 mkdir -p "$home/tkcoord-etc"
 while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 `, r.dir),
-		"chgrp": "", // The machines have no group tkcoord.
+		"chgrp": "", "chown": "", // The machines have no group or user tkcoord.
 	} {
 		r.write("bin/"+name, "#!/bin/sh\n"+text, 0o755)
 	}
@@ -108,7 +105,7 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, path := range append(examples, repairProgram) {
+	for _, path := range examples {
 		if strings.HasSuffix(path, "_test.go") {
 			continue
 		}

@@ -23,6 +23,8 @@ type recoveryRun struct {
 	// clockBefore is the cluster clock before the recovery. wall is this machine's wall clock.
 	clockBefore, wall clock.Millis
 	generation        uint64
+	// latestGeneration is the highest one that the cluster is known to have had, if that exceeds the generation of the old state.
+	latestGeneration uint64
 	// drill is true if the restored cluster gets a new cluster ID.
 	drill bool
 	// holds are those of a recovery that chooses safety, longest first.
@@ -60,7 +62,7 @@ func (r *recoveryRun) auditNote(what, node string) fsm.AuditNote {
 // index of the last log entry of the lost cluster. what and node go into the audit record.
 func (r *recoveryRun) apply(m *fsm.Machine, last uint64, what, node string) error {
 	r.wall, r.clockBefore = clock.Millis(time.Now().UnixMilli()), m.Now()
-	r.generation = m.NextGeneration(r.wall)
+	r.generation = max(m.NextGeneration(r.wall), r.latestGeneration+1)
 	if err := transport.ApplyRecovery(m, last, fsm.Recover{
 		Generation: r.generation,
 		To:         r.wall,

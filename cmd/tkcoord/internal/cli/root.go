@@ -72,6 +72,7 @@ func commands(a *cli) []*cobra.Command {
 		newOperatorCommand(a),
 		newRegionCommand(a),
 		newSnapshotCommand(a),
+		newJournalCommand(a),
 		newAuditCommand(a),
 		newPolicyCommand(a),
 		newKeyCommand(a),

@@ -408,9 +408,6 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	hangups, stop := handleDaemonSignals()
 	defer stop()
 	log := newLogger(stderr, o.logLevel, o.logFormat).With("node", o.nodeID)
-	if err := o.backups.createDirectory(); err != nil {
-		return fmt.Errorf("--backup-dir: %w", err)
-	}
 	if err := o.generateTokens(); err != nil {
 		return explainStartError(err)
 	}
@@ -456,7 +453,6 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	background.Go(func() {
 		if s.WaitReady(running) == nil {
 			fmt.Fprintf(stdout, "%sready %s\n", o.describeTokens(), where)
-			o.backups.run(running, s, log)
 		}
 	})
 	manager := &serviceManager{log: log}
@@ -560,6 +556,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		ShutdownDelay: o.shutdownDelay,
 		Files:         append(o.listSecretFiles(), o.access.listTokenFiles()...),
 		PolicyFile:    o.newPolicyFile(log),
+		Backups:       o.backups.config(),
 		API:           o.api,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure},
 	}

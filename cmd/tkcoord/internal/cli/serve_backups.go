@@ -1,32 +1,30 @@
 package cli
 
 import (
-	"context"
 	"errors"
 	"fmt"
-	"log/slog"
-	"os"
 	"time"
 
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/backup"
+	"github.com/tkcoord/tkcoord/server/journal"
 )
 
-// backupOptions are the settings with which a node saves snapshots by itself, as tkcoord snapshot save --every does.
+// backupOptions are the settings with which a node keeps backups by itself.
 type backupOptions struct {
-	dir string // empty if the node saves none
-	saveOptions
+	dir   string // empty if the node keeps none
+	every time.Duration
+	keep  int
 }
 
-func defaultBackupOptions() backupOptions {
-	return backupOptions{saveOptions: saveOptions{every: time.Hour, keep: 24}}
-}
+func defaultBackupOptions() backupOptions { return backupOptions{every: time.Hour, keep: 24} }
 
 func (o *backupOptions) register(f *pflag.FlagSet) {
-	f.StringVar(&o.dir, "backup-dir", "", "`directory` in which the node keeps recent backups, for tkcoord snapshot restore")
-	f.DurationVar(&o.every, "backup-every", o.every, "how often the node saves a backup in --backup-dir")
-	f.IntVar(&o.keep, "backup-keep", o.keep, "`number` of backups that the node keeps in --backup-dir")
+	f.StringVar(&o.dir, "backup-dir", "", "`directory` to which the node archives its log every second, for tkcoord snapshot restore")
+	f.DurationVar(&o.every, "backup-every", o.every, "how often the node saves a snapshot in --backup-dir")
+	f.IntVar(&o.keep, "backup-keep", o.keep, "`number` of snapshots that the node keeps in --backup-dir, with the log since the oldest")
 }
 
 func (o *backupOptions) validate() error {
@@ -43,55 +41,41 @@ func (o *backupOptions) validate() error {
 	return errors.Join(errs...)
 }
 
-// createDirectory creates the directory of the backups if there is to be one, and checks that the node can write to it.
-func (o *backupOptions) createDirectory() error {
-	if o.dir == "" {
+func (o *backupOptions) config() backup.Config {
+	return backup.Config{Dir: o.dir, Every: o.every, Keep: o.keep}
+}
+
+// checkNoBackups returns an error if a node without data has backups. The node has then most likely lost its disk or has not mounted
+// it, and a bootstrap would grant every quota again.
+func (o *serveOptions) checkNoBackups() error {
+	if o.backups.dir == "" {
 		return nil
 	}
-	if err := os.MkdirAll(o.dir, 0o700); err != nil {
-		return err
-	}
-	probe, err := newPartialSnapshot(partialPathIn(o.dir))
+	exist, err := backup.Exist(o.backups.dir)
 	if err != nil {
-		return err
+		return fmt.Errorf("--backup-dir: %w", err)
 	}
-	probe.discard()
+	if !exist {
+		return nil
+	}
+	return fmt.Errorf("--data: %s has no counts, but %s has backups, so a start would forget all usage: mount the right disk, "+
+		"or run tkcoord snapshot restore %s --data %s, or move the backups away to begin anew",
+		o.data, o.backups.dir, shellWord(o.backups.dir), shellWord(o.data))
+}
+
+// explainHistoryError adds advice to an error of server.Open about the backups or an older history. It returns nil for other errors.
+func (o *serveOptions) explainHistoryError(err error) error {
+	_, isAboutBackups := errors.AsType[*server.BackupDirError](err)
+	keep := "to keep this older state and give up the later changes, " +
+		"run tkcoord operator recover --data " + shellWord(o.data) + " --dry-run"
+	switch isRolledBack := errors.Is(err, backup.ErrRolledBack) || errors.Is(err, journal.ErrRolledBack); {
+	case isRolledBack && o.backups.dir != "":
+		return hint(err, "mount the right disk, or move the data directory away and run tkcoord snapshot restore %s --data %s; %s",
+			shellWord(o.backups.dir), shellWord(o.data), keep)
+	case isRolledBack:
+		return hint(err, "mount the right disk; %s", keep)
+	case isAboutBackups:
+		return hint(err, "the first start of a node needs a directory to which it can write")
+	}
 	return nil
-}
-
-// run saves backups of s until ctx ends. It returns at once if the node is not to save any.
-func (o *backupOptions) run(ctx context.Context, s *server.Server, log *slog.Logger) {
-	if o.dir == "" {
-		return
-	}
-	save := func() error {
-		err := o.save(ctx, s)
-		s.Services().SetBackupError(err)
-		return err
-	}
-	saveEvery(ctx, o.dir, o.every, save, func(err error, retryIn time.Duration) {
-		log.Error("the backup has failed", "directory", o.dir, "err", err, "retry_in", retryIn)
-	})
-}
-
-// save saves one backup. Unlike tkcoord snapshot save, it does not restore the state to verify the file, for which the node has no
-// memory to spare.
-func (o *backupOptions) save(ctx context.Context, s *server.Server) error {
-	removeAbandoned(o.dir)
-	snapshot, err := newPartialSnapshot(partialPathIn(o.dir))
-	if err != nil {
-		return err
-	}
-	defer snapshot.discard()
-	snapshot.head, snapshot.size, err = s.Services().WriteSnapshot(ctx, snapshot.file)
-	if err != nil {
-		return err
-	}
-	if err := snapshot.file.Sync(); err != nil {
-		return err
-	}
-	if _, err := snapshot.publishIn(o.dir); err != nil {
-		return err
-	}
-	return pruneSnapshots(o.dir, snapshot.head.ClusterID, o.keep)
 }

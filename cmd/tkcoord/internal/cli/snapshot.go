@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -74,8 +75,7 @@ for the next chunk of the snapshot.`,
 			defer c.Close()
 			switch {
 			case k.every > 0:
-				save := func() error { return a.saveInto(cmd.Context(), c, args[0], k.keep) }
-				saveEvery(cmd.Context(), args[0], k.every, save, a.reportFailedSave)
+				a.saveEvery(cmd.Context(), c, args[0], k)
 				return nil
 			case directory:
 				return a.saveInto(cmd.Context(), c, args[0], k.keep)
@@ -94,18 +94,20 @@ func (a *cli) saveAs(ctx context.Context, c *client, path string, overwrite bool
 	if _, err := os.Lstat(path); err == nil && !overwrite {
 		return errExists(path)
 	}
-	s, err := downloadSnapshot(ctx, c, path)
+	s, err := downloadSnapshot(ctx, c, filepath.Dir(path))
 	if err != nil {
 		return err
 	}
-	defer s.discard()
-	if err := s.publish(path, overwrite); err != nil {
+	defer s.file.Discard()
+	if err := s.file.Publish(path, overwrite); errors.Is(err, fs.ErrExist) {
+		return errExists(path)
+	} else if err != nil {
 		return err
 	}
 	return a.showSaved(s, path)
 }
 
-func (a *cli) showSaved(s *partialSnapshot, path string) error {
+func (a *cli) showSaved(s *downloadedSnapshot, path string) error {
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, newSnapshotReport(path, s.head, s.size))
 	}

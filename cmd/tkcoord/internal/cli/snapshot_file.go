@@ -5,13 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
-	"path/filepath"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 )
@@ -20,23 +19,11 @@ func errExists(path string) error {
 	return hint(fmt.Errorf("%s exists already", path), "--overwrite replaces it")
 }
 
-// A partialSnapshot is a snapshot that is still in a hidden temporary file.
-type partialSnapshot struct {
-	file *os.File
+// A downloadedSnapshot is a snapshot that is still in a hidden temporary file.
+type downloadedSnapshot struct {
+	file backup.PartialFile
 	head transport.BackupHeader
 	size int64
-}
-
-// partialSuffix is the suffix of snapshot files that are still being written.
-const partialSuffix = ".partial"
-
-// newPartialSnapshot creates an empty temporary file in the directory of path. The caller must call discard on the result.
-func newPartialSnapshot(path string) (*partialSnapshot, error) {
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*"+partialSuffix)
-	if err != nil {
-		return nil, err
-	}
-	return &partialSnapshot{file: f}, nil
 }
 
 // downloadTimeout bounds the total duration of a download, even one that makes progress.
@@ -45,17 +32,17 @@ const downloadTimeout = 24 * time.Hour
 // errStalled means that the node stopped sending data.
 var errStalled = errors.New("no answer in time")
 
-// downloadSnapshot receives a snapshot into a temporary file in the directory of path, and verifies
-// it by restoring the state from that file. The caller must call discard on the result.
-func downloadSnapshot(ctx context.Context, c *client, path string) (_ *partialSnapshot, err error) {
-	s, err := newPartialSnapshot(path)
+// downloadSnapshot receives a snapshot into a temporary file in a directory, and verifies it by
+// restoring the state from that file. The caller must discard the file of the result.
+func downloadSnapshot(ctx context.Context, c *client, dir string) (_ *downloadedSnapshot, err error) {
+	file, err := backup.CreatePartial(dir)
 	if err != nil {
 		return nil, err
 	}
-	f := s.file
+	s, f := &downloadedSnapshot{file: file}, file.File
 	defer func() {
 		if err != nil {
-			s.discard()
+			file.Discard()
 		}
 	}()
 	s.size, err = receiveSnapshot(ctx, c, f)
@@ -72,7 +59,7 @@ func downloadSnapshot(ctx context.Context, c *client, path string) (_ *partialSn
 	if err != nil {
 		return nil, hint(fmt.Errorf("the received snapshot is %w", err), "nothing was saved, and no older file was deleted")
 	}
-	return s, f.Sync()
+	return s, nil
 }
 
 // receiveSnapshot writes a snapshot of the cluster to f. If a node fails during the transfer, the
@@ -119,44 +106,4 @@ func receiveSnapshot(ctx context.Context, c *client, f *os.File) (size int64, er
 func seekStart(f *os.File) error {
 	_, err := f.Seek(0, io.SeekStart)
 	return err
-}
-
-// publish atomically gives the file its final name, path. Unless overwrite is set, it fails if that
-// file exists.
-func (s *partialSnapshot) publish(path string, overwrite bool) error {
-	if err := s.file.Close(); err != nil {
-		return err
-	}
-	if !overwrite {
-		err := os.Link(s.file.Name(), path) // NB: unlike Rename, Link never replaces a file.
-		if errors.Is(err, fs.ErrExist) {
-			return errExists(path)
-		}
-		if err == nil {
-			return syncDirectory(filepath.Dir(path))
-		}
-		if _, err := os.Lstat(path); err == nil { // the file system does not support hard links
-			return errExists(path)
-		}
-	}
-	if err := os.Rename(s.file.Name(), path); err != nil {
-		return err
-	}
-	return syncDirectory(filepath.Dir(path))
-}
-
-// discard closes and removes the temporary file.
-func (s *partialSnapshot) discard() {
-	_ = s.file.Close()
-	_ = os.Remove(s.file.Name()) // fails if publish has renamed the file
-}
-
-// syncDirectory makes a new directory entry durable, on systems that can sync directories.
-func syncDirectory(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	_ = d.Sync() // not supported on Windows and some network file systems
-	return d.Close()
 }

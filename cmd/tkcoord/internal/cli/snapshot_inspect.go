@@ -1,14 +1,13 @@
 package cli
 
 import (
-	"errors"
 	"fmt"
-	"os"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -18,49 +17,26 @@ func newSnapshotInspectCommand(a *cli) *cobra.Command {
 		Short: "Check a snapshot and show what is in it",
 		Long: `Check a snapshot and show what is in it. It needs no cluster.
 
-The whole file is read. The exit code is 1 if it is damaged. A directory stands
-for the newest snapshot in it.`,
+The whole file is read. The exit code is 1 if it is damaged. For a directory,
+the command rebuilds the state that 'tkcoord snapshot restore' would restore. It
+then only warns of a damaged snapshot if it can use an older one.`,
 		Example: "  tkcoord snapshot inspect backup.snap",
 		Args:    wantArgs(1, 1, "one FILE or DIRECTORY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := a.opts.resolve(cmd); err != nil {
 				return err
 			}
-			path, err := chooseSnapshot(args[0])
+			state, err := a.loadBackup(cmd.Context(), args[0], backup.Until{})
 			if err != nil {
 				return err
 			}
-			head, m, size, err := readSnapshot(path)
-			if err != nil {
-				return err
-			}
-			r := newSnapshotReport(path, head, size)
-			r.addContents(m)
+			r := state.report()
 			if a.opts.output == formatJSON {
 				return writeJSON(a.stdout, r)
 			}
 			return r.table(time.Now()).write(a.stdout)
 		},
 	}
-}
-
-// readSnapshot reads and verifies a file that tkcoord snapshot save wrote. It returns the header,
-// the restored state and the size in bytes.
-func readSnapshot(path string) (transport.BackupHeader, *fsm.Machine, int64, error) {
-	f, err := os.Open(path)
-	if err != nil {
-		return transport.BackupHeader{}, nil, 0, err
-	}
-	defer f.Close()
-	info, err := f.Stat()
-	if err != nil {
-		return transport.BackupHeader{}, nil, 0, err
-	}
-	head, m, err := transport.ReadBackup(f)
-	if errors.Is(err, transport.ErrBackup) {
-		err = hint(fmt.Errorf("%s: %w", path, err), "use an older snapshot")
-	}
-	return head, m, info.Size(), err
 }
 
 // A snapshotReport describes a snapshot file in JSON output.
@@ -73,6 +49,27 @@ type snapshotReport struct {
 	Policies []string `json:"policies,omitempty"`
 	Budgets  int      `json:"budgets,omitempty"`
 	Edges    int      `json:"edges,omitempty"`
+	// Log is nil unless archived entries were applied to the snapshot. Policies, Budgets and Edges then include their effects.
+	Log *logReport `json:"log,omitempty"`
+}
+
+// A logReport describes the archived entries that were applied to a snapshot.
+type logReport struct {
+	Entries int64 `json:"entries"`
+	// LastIndex is the last entry in the state, and LastMs is the cluster clock after it.
+	LastIndex uint64 `json:"last_index"`
+	LastMs    int64  `json:"last_ms"`
+	// NewestIndex is the last entry in the directory. The entries after LastIndex are discarded, and have DiscardedTopUps.
+	NewestIndex     uint64 `json:"newest_index"`
+	DiscardedTopUps int64  `json:"discarded_topups"`
+}
+
+func (r *logReport) addRows(t *table, now time.Time) {
+	t.row("log", fmt.Sprintf("up to entry %d, which adds %d to the snapshot", r.LastIndex, r.Entries))
+	t.row("state of", fmt.Sprintf("%s, %v ago", formatMillis(r.LastMs), now.Sub(time.UnixMilli(r.LastMs)).Round(time.Second)))
+	if r.NewestIndex > r.LastIndex {
+		t.row("discarded", fmt.Sprintf("entries up to %d, with at least %s", r.NewestIndex, pluralize(r.DiscardedTopUps, "top-up")))
+	}
 }
 
 func newSnapshotReport(path string, h transport.BackupHeader, size int64) *snapshotReport {
@@ -95,6 +92,9 @@ func (r *snapshotReport) table(now time.Time) *table {
 		formatSeconds(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
 	t.row("clock", formatMillis(int64(r.Clock)))
 	t.row("entry", r.Index)
+	if r.Log != nil {
+		r.Log.addRows(t, now)
+	}
 	t.row("format", fmt.Sprint("cluster version ", r.ClusterVersion))
 	t.row("members", memberNames(r.Members))
 	t.row("contains", fmt.Sprintf("%d budgets, %d edges", r.Budgets, r.Edges))

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -86,7 +87,7 @@ func TestKeepSnapshots(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	tkcoord(t, "snapshot", "inspect", dir).wants(t, exitFailed, `.*has no snapshot\n`)
+	tkcoord(t, "snapshot", "inspect", dir).wants(t, exitFailed, `(?s).*has no snapshot.*other.snap.*\n`)
 	for range 3 {
 		r := tkcoord(t, "snapshot", "save", "--keep", "2", "--addr", addr, dir)
 		r.wants(t, exitDone, "")
@@ -98,12 +99,12 @@ func TestKeepSnapshots(t *testing.T) {
 			t.Errorf("inspect of the directory does not show the newest snapshot, %s:\n%s%s", path, shown.stdout, shown.stderr)
 		}
 	}
-	if kept, err := listSnapshots(dir); err != nil || len(kept) != 2 || len(filesIn(t, dir)) != 4 {
-		t.Errorf("%d snapshots, %v, among %v; want 2 and the other files", len(kept), err, filesIn(t, dir))
+	if kept, err := backup.List(dir); err != nil || len(kept.Snapshots) != 2 || len(filesIn(t, dir)) != 4 {
+		t.Errorf("got %v and the files %v, want 2 snapshots and the other files", err, filesIn(t, dir))
 	}
 	other := startReal(t, 1, onePolicy).members[0].addresses().GRPC
 	tkcoord(t, "snapshot", "save", "--keep", "1", "--addr", other, dir).wants(t, exitDone, "")
-	tkcoord(t, "snapshot", "restore", dir, "--data", t.TempDir()).wants(t, exitFailed, `.*several clusters \(name a file, .*\n`)
+	tkcoord(t, "snapshot", "restore", dir, "--data", t.TempDir()).wants(t, exitFailed, `.*several clusters, .* or name a file\)\n`)
 	ctx, cancel := context.WithCancel(t.Context())
 	var out, errs output
 	ended := make(chan int)

@@ -107,21 +107,6 @@ func (o *serveOptions) validateStandalone() error {
 	return errors.Join(errs...)
 }
 
-// checkNoBackups returns an error if a node without data has backups. The node has then most likely lost its disk or has not mounted
-// it, and a bootstrap would grant every quota again.
-func (o *serveOptions) checkNoBackups() error {
-	if o.backups.dir == "" {
-		return nil
-	}
-	backups, err := listSnapshots(o.backups.dir)
-	if err != nil || len(backups) == 0 {
-		return err
-	}
-	return fmt.Errorf("--data: %s has no counts, but %s has backups, so a start would forget all usage: mount the right disk, "+
-		"or run tkcoord snapshot restore %s --data %s, or move the backups away to begin anew",
-		o.data, o.backups.dir, shellWord(o.backups.dir), shellWord(o.data))
-}
-
 // checkPolicyFile returns what is wrong with the node's policy file, if it has one.
 func (o *serveOptions) checkPolicyFile() error {
 	if o.standalone.policies == "" {
@@ -200,6 +185,9 @@ func readPolicyFile(ctx context.Context, path string, log *slog.Logger) ([]polic
 
 // explainOpenError is like explainStartError, but knows that a standalone node cannot get lost data from other nodes.
 func (o *serveOptions) explainOpenError(err error) error {
+	if explained := o.explainHistoryError(err); explained != nil {
+		return explained
+	}
 	if o.standalone.isOn && (errors.Is(err, store.ErrIncomplete) || errors.Is(err, store.ErrDamaged)) {
 		return hint(err, "if it cannot be repaired, move the data directory away and restore a backup; "+
 			"see Backups in docs/operators/standalone.md")

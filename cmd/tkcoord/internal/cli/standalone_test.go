@@ -338,49 +338,6 @@ func TestRegionCannotRunStandalone(t *testing.T) {
 	}
 }
 
-func TestStandaloneBackups(t *testing.T) {
-	t.Parallel()
-	dir := filepath.Join(t.TempDir(), "backups")
-	n := newStandalone(t, dailyLimits("reports 10"), "--backup-dir", dir, "--backup-every", "1s", "--backup-keep", "2")
-	n.startReady()
-	n.wantRemaining("reports", 9)
-	offset := len(n.out.String())
-	within(t, "three more backups are saved", func() bool { return strings.Count(n.out.String()[offset:], `msg="snapshot saved"`) >= 3 })
-	n.signal(syscall.SIGTERM)
-	n.wait()
-	if files, err := os.ReadDir(dir); err != nil || len(files) != 2 {
-		t.Errorf("got the backups %v and %v, want 2", files, err)
-	}
-
-	if err := os.RemoveAll(n.data); err != nil {
-		t.Fatal(err)
-	}
-	wantRefusal := func() {
-		t.Helper()
-		n.run()
-		if code := n.wait(); code == exitDone || !strings.Contains(n.out.String(), "tkcoord snapshot restore "+dir) {
-			t.Fatalf("without its data, the node ended with %d, want a refusal", code)
-		}
-	}
-	wantRefusal()
-	mistaken := &child{t: t, name: "node-1", args: []string{"--data", n.data}} // A start without --standalone creates an empty log.
-	mistaken.start()
-	mistaken.kill()
-	wantRefusal()
-
-	r := tkcoord(t, "snapshot", "restore", dir, "--data", n.data, "--choose", "service", "--yes")
-	if r.code != exitDone || !strings.Contains(r.stdout, "Start node node-1 now, with --standalone") {
-		t.Fatalf("restore: %+v", r)
-	}
-	n.startReady()
-	n.wantRemaining("reports", 8)
-
-	if err := os.Rename(dir, dir+".away"); err != nil {
-		t.Fatal(err)
-	}
-	awaitFinding(t, n.asOperator(), severityFail, checkBackups, "its latest backup has failed")
-}
-
 func TestStandaloneSettings(t *testing.T) {
 	const token = "the-token-of-the-app"
 	valid := fileOf(t, "valid.yaml", dailyLimits("reports 10"))

@@ -196,9 +196,7 @@ groups:
           summary: "A file of {{ $labels.instance }} differs from that of another node, so a revoked credential may still be accepted: see tkcoord doctor"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfilediffers
       - alert: TkcoordJournalIncomplete
-        expr: >-
-          max by (job, instance) (tkcoord_health_condition{cause=~"journal-missing|journal-failed"}) > 0
-          or max by (job, instance) (increase(tkcoord_journal_gaps_total[10m])) > 0
+        expr: max by (job, instance) (tkcoord_health_condition{cause=~"journal-missing|journal-failed|journal-gap"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -217,13 +215,15 @@ groups:
           summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes or until a region returns: see tkcoord status"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold
       - alert: TkcoordBackupOld
-        # The second line covers a cluster that has run for 26 hours and has no known snapshot at all.
+        # The second line covers a cluster that has run for 26 hours and has no known snapshot at all, and the third covers
+        # continuous backups that have failed for five minutes.
         expr: >-
           time() - max by (job) (max_over_time(tkcoord_snapshot_saved_seconds[7d])) > 93600
           or (max by (job) (tkcoord_raft_leading offset 26h) unless max by (job) (max_over_time(tkcoord_snapshot_saved_seconds[7d])))
+          or max by (job) (min_over_time(tkcoord_health_condition{cause=~"backup-failed|rolled-back"}[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "No snapshot has been saved for more than a day"
+          summary: "No snapshot has been saved for more than a day, or a node's continuous backups fail: see tkcoord doctor"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold
       - alert: TkcoordAccessRefused
         expr: rate(tkcoord_access_refused_total[2m]) > 0
