@@ -46,6 +46,8 @@ TKCOORD_HTTP=192.0.2.1:7703
 TKCOORD_API=192.0.2.1:7705
 TKCOORD_BACKUP_DIR=backups
 TKCOORD_BACKUP_EVERY=2s
+TKCOORD_JOURNAL=journal.jsonl
+TKCOORD_ENVOY=192.0.2.1:7704
 END
 scp policies.yaml tkcoord.env 192.0.2.1:/etc/tkcoord/
 rm policies.yaml tkcoord.env
@@ -117,6 +119,12 @@ func TestGrowing(t *testing.T) {
 	r.mustExecute(movedEdge)
 	r.mustExecute(shellBlock(`newest() { ls -t 192.0.2.1/backups/*.snap | head -n 1; }
 until tkcoord snapshot inspect $(newest) | grep 'node-1, node-2, node-3'; do sleep 1; done`))
+	// Every node has kept or got the settings that the page does not replace.
+	app.mustPost("/v1/check", "after-growth", payment)
+	r.mustExecute(shellBlock(`for ip in 192.0.2.1 192.0.2.2 192.0.2.3; do
+    until grep -q '"used":250' $ip/journal.jsonl && ls $ip/backups/*.entries; do sleep 0.1; done
+    grep "^ready .* envoy=$ip:" $ip/log | grep -q ' raft='
+done`))
 
 	r.mustExecute(shellBlock(`until tkcoord operator member safe node-1 && tkcoord operator member transfer node-1; do sleep 1; done
 ssh 192.0.2.1 'kill -KILL $(cat pid)'`))
@@ -136,7 +144,7 @@ ssh 192.0.2.1 'kill -KILL $(cat pid)'`))
 		{"orders", "sdk", 1_000_000 - load.sdkOrders.Load()},
 		{"monthly", "sdk", 1_000_000 - load.sdkLeased.Load()},
 		{"reports", "bob", 7},
-		{"credits", "ann", 500 - 100 - 20},
+		{"credits", "ann", 500 - 2*100 - 20},
 	} {
 		got := app.mustPost("/v1/peek", "", fmt.Sprintf(`{"policy": %q, "key": %q}`, want.policy, want.key))
 		if got.Remaining != want.remaining {
