@@ -137,7 +137,7 @@ func (n *Node) close() error {
 	}
 	err = errors.Join(err, n.Close())
 	if n.disk != nil {
-		err = errors.Join(err, n.disk.close())
+		err = errors.Join(err, n.disk.Close())
 	}
 	return err
 }

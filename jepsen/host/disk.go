@@ -13,9 +13,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A disk has the data of one node and nothing else: an ext4 in a file behind a loop
-// device. So its power can be cut, and nobody else's.
-type disk struct {
+// A Disk has the data of one node, or the backups, and nothing else: an ext4 in a file behind a
+// loop device. So its power can be cut, and nobody else's.
+type Disk struct {
 	image string // the file; Reap knows it by its name
 	dir   string // where it is mounted
 }
@@ -23,12 +23,12 @@ type disk struct {
 // diskSize bounds what a disk holds. Its file is as large as what was written.
 const diskSize = 4 << 30
 
-// openDisk makes an empty disk and mounts it in the directory of a host. close undoes it.
-func openDisk(runID, name, host string) (_ *disk, err error) {
+// OpenDisk makes an empty disk and mounts it in the directory of a host. Close undoes it.
+func OpenDisk(runID, name, host string) (_ *Disk, err error) {
 	if os.Geteuid() != 0 {
 		return nil, errors.New("disks of their own need root")
 	}
-	d := &disk{image: filepath.Join(host, Prefix+runID+"-"+name), dir: filepath.Join(host, "disk")}
+	d := &Disk{image: filepath.Join(host, Prefix+runID+"-"+name), dir: filepath.Join(host, "disk")}
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("disk of %s: %w", name, errors.Join(err, os.RemoveAll(d.image)))
@@ -44,7 +44,7 @@ func openDisk(runID, name, host string) (_ *disk, err error) {
 }
 
 // mount takes a free loop device, which is given back when the disk is unmounted.
-func (d *disk) mount() error { return system("mount", "-o", "loop", d.image, d.dir) }
+func (d *Disk) mount() error { return system("mount", "-o", "loop", d.image, d.dir) }
 
 // What makes a file system stop at once: FS_IOC_GOINGDOWN, which is _IOR('X', 125, __u32),
 // in the way that writes nothing more, not even its journal.
@@ -54,7 +54,7 @@ const (
 )
 
 // fail makes the disk keep only what it has.
-func (d *disk) fail() error {
+func (d *Disk) fail() error {
 	dir, err := os.Open(d.dir)
 	if err != nil {
 		return err
@@ -68,7 +68,7 @@ func (d *disk) fail() error {
 
 // restart mounts a disk that has failed, as it is found when the power is back. Nobody
 // may use it.
-func (d *disk) restart() error {
+func (d *Disk) restart() error {
 	if err := unmount(d.dir); err != nil {
 		return err
 	}
@@ -79,9 +79,16 @@ func (d *disk) restart() error {
 	return err
 }
 
-// close leaves what the disk holds in the directory of its host, where the data of a node
+// Dir returns the directory at which the disk is mounted.
+func (d *Disk) Dir() string { return d.dir }
+
+// CutPower loses what was not synced, and mounts the disk again. A process that uses the disk meanwhile gets errors, and must close its
+// files within a second.
+func (d *Disk) CutPower() error { return errors.Join(d.fail(), d.restart()) }
+
+// Close leaves what the disk holds in the directory of its host, where the data of a node
 // without a disk is, and removes the disk. It may be called twice.
-func (d *disk) close() error {
+func (d *Disk) Close() error {
 	if _, err := os.Stat(d.image); errors.Is(err, os.ErrNotExist) {
 		return nil
 	}
@@ -137,11 +144,11 @@ func probePower() (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	d, err := openDisk(NewRunID(), "probe", dir)
+	d, err := OpenDisk(NewRunID(), "probe", dir)
 	if err != nil {
 		return err
 	}
-	return errors.Join(d.fail(), d.restart(), d.close())
+	return errors.Join(d.CutPower(), d.Close())
 }
 
 // diskReaper knows disks by the files behind loop devices.

@@ -80,11 +80,11 @@ func TestPowerCut(t *testing.T) {
 func TestReapUnmountsDisks(t *testing.T) {
 	needPower(t)
 	dir, id := t.TempDir(), deadRun(t)
-	d, err := openDisk(id, "n1", dir)
+	d, err := OpenDisk(id, "n1", dir)
 	if err != nil {
 		t.Fatal(err)
 	}
-	own, err := openDisk(NewRunID(), "n1", t.TempDir())
+	own, err := OpenDisk(NewRunID(), "n1", t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -98,7 +98,7 @@ func TestReapUnmountsDisks(t *testing.T) {
 	if len(mounted(t, filepath.Dir(own.dir))) != 1 {
 		t.Error("Reap took the disk of a run that is under way")
 	}
-	if err := errors.Join(own.close(), own.close()); err != nil {
+	if err := errors.Join(own.Close(), own.Close()); err != nil {
 		t.Error(err)
 	}
 }

@@ -31,7 +31,7 @@ type Node struct {
 	Direct, HTTP string
 
 	cluster *Cluster
-	disk    *disk // nil if Data is a directory like any other
+	disk    *Disk // nil if Data is a directory like any other
 	place   place
 	gossip  string // address that is advertised
 	site    string // "" for a node of a root that is not spread
@@ -72,7 +72,7 @@ func (c *Cluster) openNode(i int) (*Node, error) {
 	if err != nil || !c.cfg.Disks {
 		return n, err
 	}
-	n.disk, err = openDisk(c.cfg.RunID, name, dir)
+	n.disk, err = OpenDisk(c.cfg.RunID, name, dir)
 	if err != nil {
 		return n, errors.Join(err, n.Close())
 	}

@@ -43,7 +43,7 @@ func exitCode(err error) int {
 // commands returns the root's commands. A new one is added here.
 func commands() []*cobra.Command {
 	return []*cobra.Command{
-		newRunCommand(), newCheckCommand(), newMutantsCommand(), newUpgradeCommand(), newOverlayCommand(),
+		newRunCommand(), newCheckCommand(), newMutantsCommand(), newUpgradeCommand(), newRestoreCommand(), newOverlayCommand(),
 		newDoctorCommand(), newListCommand(), newEdgeCommand(),
 	}
 }

@@ -47,6 +47,7 @@ func TestCommandsWithoutGo(t *testing.T) {
 		"run":                   "found no tkcoord",
 		"run --tkcoord missing": "no such file",
 		"run --tkcoord " + self: "is not tkcoord",
+		"restore":               "found no tkcoord",
 		"mutants":               "skipped",
 		"upgrade":               "skipped",
 	} {
