@@ -7,7 +7,6 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/journal"
 )
 
@@ -16,11 +15,7 @@ func (s *Server) startJournal() error {
 	if s.journal == nil {
 		return nil
 	}
-	var logEnd fsm.JournalPosition
-	if s.node.IsLoneVoter() {
-		logEnd = s.node.StoredLog()
-	}
-	if err := s.journal.Start(logEnd); err != nil {
+	if err := s.journal.Start(s.node.StoredLog(), s.node.IsLoneVoter()); err != nil {
 		return fmt.Errorf("--journal: %w", err)
 	}
 	return nil

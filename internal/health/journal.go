@@ -16,7 +16,7 @@ func (d *derivation) addBackups() {
 				"that directory; see A volume was rolled back in docs/operators/recovery.md")
 	case d.BackupProblem != "":
 		d.add(BackupFailed, "its backups are not up to date: "+d.BackupProblem,
-			"repair the directory of --backup-dir; the node tries again")
+			"repair the directory of --backup-dir, or free some space; the node tries again")
 	}
 }
 

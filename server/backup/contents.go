@@ -70,6 +70,8 @@ type Contents struct {
 	// Unreadable has an error for each file that is named like a snapshot, and whose header cannot be read.
 	Unreadable []error
 
+	// foreign is the path of a snapshot that OfCluster has left out, or "".
+	foreign string
 	// segments is sorted by generation and first index, oldest first.
 	segments  []segment
 	partials  []string // paths
@@ -119,7 +121,11 @@ func (c *Contents) IsEmpty() bool { return len(c.Snapshots)+len(c.Unreadable)+le
 // OfCluster returns the files of the cluster with the given ID.
 func (c *Contents) OfCluster(id string) *Contents {
 	own := *c
-	own.Snapshots = slices.DeleteFunc(slices.Clone(c.Snapshots), func(s Snapshot) bool { return s.Header.ClusterID != id })
+	isForeign := func(s Snapshot) bool { return s.Header.ClusterID != id }
+	if i := slices.IndexFunc(c.Snapshots, isForeign); i >= 0 {
+		own.foreign = c.Snapshots[i].Path
+	}
+	own.Snapshots = slices.DeleteFunc(slices.Clone(c.Snapshots), isForeign)
 	own.segments = slices.DeleteFunc(slices.Clone(c.segments), func(s segment) bool { return s.clusterID != id })
 	return &own
 }

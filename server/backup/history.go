@@ -23,12 +23,16 @@ var ErrRolledBack = errors.New("the data directory has an older history than the
 // directoryIDFile is the name of a file with a random text, which tells a directory of backups from the empty mount point at its path.
 const directoryIDFile = ".tkcoord-directory-id"
 
-// readDirectoryID returns the ID of a directory. If there is none, it tries to create one, and returns "" if that fails.
-func readDirectoryID(dir string) (string, error) {
+// readDirectoryID returns the ID of a directory. If there is none, it tries to create one, and returns "" if that fails. It fails if the
+// directory has no ID and is no longer on the disk at mountPoint, which may be empty.
+func readDirectoryID(dir, mountPoint string) (string, error) {
 	path := filepath.Join(dir, directoryIDFile)
 	id, err := os.ReadFile(path)
 	if !errors.Is(err, fs.ErrNotExist) {
 		return string(id), err
+	}
+	if mountPoint != "" && findMountPoint(dir) != mountPoint {
+		return "", fmt.Errorf("the disk at %s is not mounted; if it is gone for good, choose another directory", mountPoint)
 	}
 	if f, err := CreatePartial(dir); err == nil {
 		defer f.Discard()
@@ -49,9 +53,10 @@ const (
 
 // A storedHistory is what a node remembers about its backups.
 type storedHistory struct {
-	// Path is the absolute path of the directory that the node has last read, and DirectoryID identifies the one that it has last
-	// written to. Both may be empty.
+	// Path is the absolute path of the directory that the node has last read, and MountPoint is that of its disk. DirectoryID
+	// identifies the directory that the node has last written to. All may be empty.
 	Path        string `json:"path"`
+	MountPoint  string `json:"mount_point"`
 	DirectoryID string `json:"directory_id"`
 	// Limits has at most one element for each directory, oldest first.
 	Limits []historyLimit `json:"limits,omitempty"`
@@ -125,17 +130,22 @@ func absolutePath(path string) string {
 	return path
 }
 
-func (g *historyGuard) hasUsed(dir string) bool {
+// recallUse reports whether dir is the directory that the node has last read, and if so where its disk was mounted.
+func (g *historyGuard) recallUse(dir string) (mountPoint string, hasUsed bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.stored.Path == absolutePath(dir)
+	if g.stored.Path != absolutePath(dir) {
+		return "", false
+	}
+	return g.stored.MountPoint, true
 }
 
 func (g *historyGuard) noteUse(dir string) {
+	path, mountPoint := absolutePath(dir), findMountPoint(dir) // NB: The call may hang, so it must not hold g.mu.
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if path := absolutePath(dir); path != g.stored.Path {
-		g.stored.Path, g.isUnsaved = path, true
+	if path != g.stored.Path || mountPoint != g.stored.MountPoint {
+		g.stored.Path, g.stored.MountPoint, g.isUnsaved = path, mountPoint, true
 	}
 	_ = g.save()
 }

@@ -115,6 +115,9 @@ func (n *inspector) inspect(ctx context.Context) (needsSnapshot bool, _ error) {
 	}
 	isRestorable = reach >= archived.Index
 	needsCompaction, err := n.prune(c, base)
+	if c.foreign != "" { // The node may have begun anew while the disk was not mounted.
+		err = fmt.Errorf("%s belongs to another cluster, and a restore needs a directory with only one", c.foreign)
+	}
 	// A restore tells by the snapshot whether the node was standalone, and whether entries were archived.
 	isOutdated := snapshot.Header.Standalone != n.node.IsStandalone() || !snapshot.Header.IsContinuous
 	return !isRestorable || isOutdated || needsCompaction || n.isDueAfter(&snapshot), err

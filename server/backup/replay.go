@@ -258,13 +258,23 @@ func (c *Contents) lookAhead(ctx context.Context, restored *Restored, until Unti
 	limit = start.Index
 	// isDecided is true once limit is final.
 	isDecided := until.Index == start.Index
+	var topUps []uint64 // the index of each that is discarded
+	generation := start.Generation
 	err := c.Replay(ctx, start, Visitor{
 		Snapshot: func(m *fsm.Machine) error {
-			isHole := m.Index() > start.Index && m.Generation() == start.Generation
-			if isHole && !isDecided {
-				limit = math.MaxUint64
+			switch {
+			case isDecided || m.Index() == start.Index:
+			case m.Generation() == start.Generation: // The entries before this snapshot are missing.
+				limit, isDecided = math.MaxUint64, true
+			case until.Index != 0:
+				return fmt.Errorf("%s has no entry %d: a recovery has skipped the indexes after %d", c.Dir, until.Index, limit)
+			default:
+				isDecided = true
 			}
-			isDecided = isDecided || m.Index() > start.Index
+			if m.Generation() > generation { // That recovery has discarded the entries after its state already.
+				generation = m.Generation()
+				topUps = slices.DeleteFunc(topUps, func(index uint64) bool { return index > m.RecoveredFrom().Index })
+			}
 			return nil
 		},
 		Entry: func(m *fsm.Machine, out *fsm.Outcome) error {
@@ -272,19 +282,20 @@ func (c *Contents) lookAhead(ctx context.Context, restored *Restored, until Unti
 				limit, isDecided = m.Index(), m.Index() == until.Index
 			} else {
 				isDecided = true
-				restored.DiscardedTopUps += countTopUps(out.Journal)
+				topUps = append(topUps, slices.Repeat([]uint64{m.Index()}, countTopUps(out.Journal))...)
 			}
 			return nil
 		},
 		Problem: func(error) {},
 	})
+	restored.DiscardedTopUps = int64(len(topUps))
 	if !isDecided {
 		limit = math.MaxUint64
 	}
 	return limit, err
 }
 
-func countTopUps(lines []fsm.JournalLine) (n int64) {
+func countTopUps(lines []fsm.JournalLine) (n int) {
 	for i := range lines {
 		// A top-up also has a line for each further window of its policy.
 		if lines[i].Kind == fsm.JournalTopUp && !strings.Contains(lines[i].Policy, policy.WindowSeparator) {

@@ -147,7 +147,8 @@ func (w *Writer) delay() {
 // list returns the files of a cluster. It creates the directory only if the node has never used it, because its disk may not be mounted.
 func (w *Writer) list(clusterID string, summaries *fileCache[segmentSummary]) (*Contents, finding, error) {
 	w.delay()
-	if !w.history.hasUsed(w.cfg.Dir) {
+	mountPoint, hasUsed := w.history.recallUse(w.cfg.Dir)
+	if !hasUsed {
 		if err := os.MkdirAll(w.cfg.Dir, 0o700); err != nil {
 			return nil, finding{}, err
 		}
@@ -159,10 +160,15 @@ func (w *Writer) list(clusterID string, summaries *fileCache[segmentSummary]) (*
 	if err != nil {
 		return nil, finding{}, err
 	}
-	w.history.noteUse(w.cfg.Dir)
-	id, err := readDirectoryID(w.cfg.Dir)
+	id, err := readDirectoryID(w.cfg.Dir, mountPoint)
+	if err != nil {
+		return nil, finding{}, err
+	}
+	if id != "" {
+		w.history.noteUse(w.cfg.Dir)
+	}
 	c := all.OfCluster(clusterID)
-	return c, finding{id, c.Newest(), c.ofNode(w.node.ID()).Newest()}, err
+	return c, finding{id, c.Newest(), c.ofNode(w.node.ID()).Newest()}, nil
 }
 
 // errNoLeader means that the Writer has to wait for a leader. That is no failure of the backups.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -269,5 +270,17 @@ func TestNodeWithoutALeaderReportsNoFailure(t *testing.T) {
 		b.cluster.Nodes[0].Isolate()
 		time.Sleep(3 * time.Minute)
 		b.wantCondition("")
+	})
+}
+
+func TestSnapshotOfAnotherClusterIsACondition(t *testing.T) {
+	runBackupTest(t, 1, func(b *backupTest) {
+		foreign := filepath.Join(b.dir, "other.snap")
+		b.check(os.WriteFile(foreign, []byte(`{"tkcoord_snapshot": 1, "cluster_id": "other"}`+"\n"), 0o600))
+		b.topUp(60)
+		b.wantCondition(health.BackupFailed)
+		b.check(os.Remove(foreign))
+		time.Sleep(6 * time.Second)
+		b.wantUpToDate()
 	})
 }

@@ -79,18 +79,29 @@ func (x *deriver) skipTo(m *fsm.Machine) error {
 			return err
 		}
 		x.passed = fsm.JournalPosition{ClusterID: at.ClusterID, Generation: at.Generation}
+		if x.From == (fsm.JournalPosition{}) { // No generation can be derived before its first snapshot, and nobody has asked for that.
+			_, err := x.writeGap(at)
+			return err
+		}
 	}
 	return x.skipToPosition(at)
 }
 
-// skipToPosition writes a gap for the entries up to a position that have not been passed.
+// skipToPosition writes and keeps a gap for the entries up to a position that have not been passed.
 func (x *deriver) skipToPosition(at fsm.JournalPosition) error {
 	if Compare(at, x.passed) <= 0 {
 		return nil
 	}
-	gap := Gap{From: firstIDAfter(x.passed), To: formatID(at, lastInEntry), Reason: GapBackups}
-	x.passed, x.gaps = at, append(x.gaps, gap)
-	return x.encode(Line{
+	gap, err := x.writeGap(at)
+	x.gaps = append(x.gaps, gap)
+	return err
+}
+
+// writeGap writes the line for the entries after x.passed and up to a position.
+func (x *deriver) writeGap(upTo fsm.JournalPosition) (Gap, error) {
+	gap := Gap{From: firstIDAfter(x.passed), To: formatID(upTo, lastInEntry), Reason: GapBackups}
+	x.passed = upTo
+	return gap, x.encode(Line{
 		ID: gap.To + "-" + string(gap.Reason), TimeMs: x.timeMs, Kind: KindGap, Reason: gap.Reason, From: gap.From, To: gap.To,
 	})
 }

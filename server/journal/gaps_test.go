@@ -129,6 +129,9 @@ func TestChangedFile(t *testing.T) {
 		"extended": {func(t *testing.T, path string) error {
 			return os.WriteFile(path, []byte(readFile(t, path)+"{}\n"), 0o600)
 		}, "changed:3-5"},
+		"edited with a backup": {func(t *testing.T, path string) error {
+			return errors.Join(os.Rename(path, path+".bak"), os.WriteFile(path, withoutFirstLine(t, path+".bak"), 0o600))
+		}, "changed:3-5"},
 		"replaced": {func(t *testing.T, path string) error {
 			return errors.Join(os.WriteFile(path+".new", withoutFirstLine(t, path), 0o600), os.Rename(path+".new", path))
 		}, "changed:3-5"},
@@ -194,11 +197,15 @@ func TestStartRefusesAFileThatIsAheadOfTheLog(t *testing.T) {
 			{ClusterID: "c", Generation: 2, Index: 1}: false, {ClusterID: "other", Generation: 1, Index: 1}: false,
 		} {
 			w = New(cfg, "n1", OpenRecord(t.TempDir()), slog.New(slog.DiscardHandler))
-			if err := w.Start(logEnd); errors.Is(err, ErrRolledBack) != isRefused {
+			if err := w.Start(logEnd, true); errors.Is(err, ErrRolledBack) != isRefused {
 				t.Errorf("with a log that ends at %+v: %v", logEnd, err)
 			}
 			w.Close()
 		}
+		w = New(cfg, "n1", OpenRecord(t.TempDir()), slog.New(slog.DiscardHandler))
+		defer w.Close()
+		check(t, w.Start(position(2), false))
+		wantOpenGaps(t, w.record, "rollback:3-5")
 	})
 }
 
@@ -224,7 +231,7 @@ func TestGapsOfRecoveries(t *testing.T) {
 			w = New(cfg, "n1", OpenRecord(dir), slog.New(slog.DiscardHandler))
 			defer w.Close()
 			w.SkipTo(m)
-			check(t, w.Start(m.JournalPosition()))
+			check(t, w.Start(m.JournalPosition(), true))
 			wantOpenGaps(t, w.record, tt.want)
 		})
 	}

@@ -67,8 +67,9 @@ func (o *output) follow() error {
 		return nil
 	}
 	if o.isWatched() {
-		info, err := o.file.Load().Stat()
-		o.onEnd(err != nil || isDeleted(info) || o.hasOtherSize(info))
+		isReplaced := err == nil && info.Size() > 0 // A rotation leaves no file or an empty one, unlike an editor that keeps a backup.
+		old, err := o.file.Load().Stat()
+		o.onEnd(err != nil || isDeleted(old) || o.hasOtherSize(old) || isReplaced)
 	}
 	o.sync()
 	o.close()

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"io"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -12,8 +13,18 @@ import (
 	"time"
 )
 
-// A limit on the size of files stands in for a full disk. It holds for the whole process, so no test of this package is parallel.
+// A limit on the size of files stands in for a full disk. It holds for the whole process, also for the files in which "go test" has
+// the process record what it opens, so the test runs in a process of its own.
 func TestFullDiskLeavesWholeLines(t *testing.T) {
+	const childVariable = "TKCOORD_TEST_LIMITS_FILES"
+	if os.Getenv(childVariable) == "" {
+		child := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.run=^"+t.Name()+"$")
+		child.Env = append(os.Environ(), childVariable+"=1")
+		if output, err := child.CombinedOutput(); err != nil || !strings.Contains(string(output), "--- PASS: "+t.Name()) {
+			t.Fatalf("the child process did not pass: %v\n%s", err, output)
+		}
+		return
+	}
 	var usual syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_FSIZE, &usual); err != nil {
 		t.Fatal(err)

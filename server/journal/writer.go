@@ -147,15 +147,15 @@ var ErrRolledBack = errors.New("the data directory has an older history than the
 // Start opens the file and begins to write. It fails if the path is unusable. It does not fail if the disk is full, a named pipe has no
 // reader or the file system does not respond, because a node must not depend on those.
 //
-// logEnd is zero unless the node's log is known to have all entries of the cluster, and is then its last entry. Start fails with
-// ErrRolledBack if the file has later lines.
-func (w *Writer) Start(logEnd fsm.JournalPosition) error {
+// logEnd is the last entry in the node's log, or zero. If the file has later lines, the node's data was rolled back. Start then fails
+// with ErrRolledBack for a lone voter. Any other node records a gap, because the other nodes may still have those entries.
+func (w *Writer) Start(logEnd fsm.JournalPosition, isLoneVoter bool) error {
 	w.done = make(chan struct{})
 	opened := make(chan error, 1)
 	go func() {
 		defer close(w.done)
 		defer w.out.close()
-		err := w.open(logEnd)
+		err := w.open(logEnd, isLoneVoter)
 		opened <- err
 		if !errors.Is(err, ErrRolledBack) {
 			w.run()
@@ -180,13 +180,13 @@ func (w *Writer) Start(logEnd fsm.JournalPosition) error {
 }
 
 // open implements Start in the Writer's goroutine. If it finds a rollback only after Start has returned, it records a gap instead.
-func (w *Writer) open(logEnd fsm.JournalPosition) error {
+func (w *Writer) open(logEnd fsm.JournalPosition, isLoneVoter bool) error {
 	endBusy := w.beginBusy()
 	newest, _ := ParseID(findNewestID(w.out.path))
 	endBusy()
 	if logEnd.ClusterID != "" && newest.ClusterID == logEnd.ClusterID && Compare(newest, logEnd) > 0 {
 		w.mu.Lock()
-		if w.isStarted {
+		if w.isStarted || !isLoneVoter {
 			w.addGap(GapRollback, logEnd, newest)
 		} else {
 			const format = "%w: that has lines of entry %d, and the node's log ends at %d"
@@ -241,9 +241,10 @@ func (w *Writer) follow() error {
 	}
 	if !w.isMarkChecked {
 		w.isMarkChecked = true
-		isContinued := w.out.isWatched() && w.mark.Path == absolutePath(w.out.path) && w.mark.matches(w.mark.Path)
-		if !isContinued {
-			w.endFile(w.mark.Size > 0 && !w.mark.isFound())
+		hasSamePath := w.out.isWatched() && w.mark.Path == absolutePath(w.out.path)
+		if !hasSamePath || !w.mark.matches(w.mark.Path) {
+			isReplaced := hasSamePath && w.mark.IsFinal && w.out.size > 0
+			w.endFile(w.mark.Size > 0 && (isReplaced || !w.mark.isFound()))
 		}
 		// NB: This precedes the first write, which a start after a crash would otherwise take for a change by something else.
 		w.logSaveError(w.record.save(func(c *checkpoint) bool {

@@ -78,7 +78,7 @@ func (p slowPipe) Write(b []byte) (int, error) {
 func startWriter(t *testing.T, cfg Config, dataDir string) *Writer {
 	t.Helper()
 	w := New(cfg, "n1", OpenRecord(dataDir), slog.New(slog.DiscardHandler))
-	if err := w.Start(fsm.JournalPosition{}); err != nil {
+	if err := w.Start(fsm.JournalPosition{}, true); err != nil {
 		t.Fatal(err)
 	}
 	return w
@@ -447,7 +447,7 @@ func TestStartRefusesAnUnusablePath(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, path := range []string{t.TempDir(), filepath.Join(t.TempDir(), "missing", "journal")} {
 			w := New(Config{Path: path}, "n1", OpenRecord(t.TempDir()), slog.New(slog.DiscardHandler))
-			if err := w.Start(fsm.JournalPosition{}); err == nil {
+			if err := w.Start(fsm.JournalPosition{}, true); err == nil {
 				t.Errorf("%s was accepted", path)
 			}
 			w.Close()

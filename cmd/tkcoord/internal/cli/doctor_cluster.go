@@ -488,6 +488,7 @@ func (d *diagnosis) examineBackups(nodes []*nodeFacts, r *statusReport) {
 	newest := slices.MaxFunc(nodes, func(a, b *nodeFacts) int { return cmp.Compare(a.LastBackupMs, b.LastBackupMs) })
 	age := max(0, newest.wall().Sub(time.UnixMilli(newest.LastBackupMs)))
 	switch {
+	case slices.ContainsFunc(d.Findings, func(f finding) bool { return f.Check == checkBackups }): // A condition says more.
 	case r.Leader == nil && age > maxBackupAge: // The nodes may not have applied the record of the newest backup.
 	case newest.LastBackupMs == 0:
 		d.warn(checkBackups, "", "no backup was ever made, as far as the audit log goes back", advice)

@@ -28,7 +28,8 @@ its files. The command needs no cluster, and as much memory as a node's state.
 
 --from and --to take the IDs that a gap names. Without them, the command prints
 all lines since the oldest snapshot. Where the backups lack entries, it prints a
-line of the kind gap, and its exit code is 1.`,
+line of the kind gap, and its exit code is 1. Without --from, the few entries
+between a recovery and the next snapshot do not affect the exit code.`,
 		Example: "  tkcoord journal backups > journal/derived.jsonl",
 		Args:    wantArgs(1, 1, "one DIRECTORY"),
 		RunE: func(cmd *cobra.Command, args []string) error {

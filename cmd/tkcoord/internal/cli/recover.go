@@ -133,6 +133,9 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryRun, opts recov
 			"nothing was changed. --force proceeds anyway, but two clusters may then grant the same budgets, "+
 				"and any entries that this node lacks are lost")
 	}
+	if err := r.checkClock(); err != nil {
+		return err
+	}
 	for _, o := range objections {
 		fmt.Fprintf(a.stderr, "overridden by --force: %s\n", o)
 	}

@@ -20,6 +20,8 @@ type recoveryRun struct {
 	data       string
 	force, yes bool
 	choice     recoveryChoice
+	// acceptsClock is true if wall may be more than transport.MaxDowntime after clockBefore.
+	acceptsClock bool
 	// clockBefore is the cluster clock before the recovery. wall is this machine's wall clock.
 	clockBefore, wall clock.Millis
 	generation        uint64
@@ -37,6 +39,7 @@ func (r *recoveryRun) register(f *pflag.FlagSet) {
 	f.StringVar(&r.data, "data", "tkcoord-data", "data `directory` of the node, the same as for tkcoord serve")
 	f.Var(&r.choice, "choose", "`priority`: safety holds policies, service serves at once; required if a hold would exceed 10 minutes")
 	f.BoolVar(&r.force, "force", false, "proceed even if the safety checks fail")
+	f.BoolVar(&r.acceptsClock, "accept-clock", false, "confirm this machine's clock, if the state is more than seven days older")
 	// Accept --data-dir for --data, so that an operator need not recall the exact name during an
 	// outage.
 	f.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
@@ -85,6 +88,18 @@ func (r *recoveryRun) clockText() string {
 			ahead.Round(time.Millisecond), formatMillis(int64(r.wall)))
 	}
 	return text
+}
+
+// checkClock returns an error if the recovery would move the cluster clock further ahead than a starting node does by itself. The
+// recovery cannot keep the old clock instead, because its holds must cover the windows that the lost cluster has last used.
+func (r *recoveryRun) checkClock() error {
+	ahead := r.wall - r.clockBefore
+	if ahead <= transport.MaxDowntime || r.acceptsClock || r.drill {
+		return nil
+	}
+	return hint(fmt.Errorf("nothing was changed, because this machine's clock shows %s, which is %s after the recovered state",
+		formatSeconds(int64(r.wall)), approximately(time.Duration(ahead)*time.Millisecond)),
+		"a wrong clock would end quotas, plans and blocks for good: correct it or, if it is right, add --accept-clock")
 }
 
 // regionsText names the regions for which the holds wait or, in a region, the step that is needed at the

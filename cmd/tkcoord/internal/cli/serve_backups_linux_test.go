@@ -36,7 +36,7 @@ func TestSmallDisksOfBackups(t *testing.T) {
 	n := &nodeWithBackups{newStandalone(t, "policies: {credits: {limit: 0, period: never}}", "--backup-dir", disk), disk}
 	n.startReady()
 	remount := func(flags uintptr) { n.check(unix.Mount("none", disk, "tmpfs", unix.MS_REMOUNT|flags, "")) }
-	filler := filepath.Join(disk, "filler")
+	filler, spare := filepath.Join(disk, "filler"), t.TempDir()
 	fill := func() {
 		f, err := os.Create(filler)
 		n.check(err)
@@ -46,7 +46,11 @@ func TestSmallDisksOfBackups(t *testing.T) {
 		}
 	}
 	for problem, fault := range map[string]struct{ begin, end func() }{
-		"no space left":         {fill, func() { n.check(os.Remove(filler)) }},
+		"no space left": {fill, func() { n.check(os.Remove(filler)) }},
+		"is not mounted": {
+			func() { n.check(errors.Join(unix.Mount(disk, spare, "", unix.MS_BIND, ""), unix.Unmount(disk, 0))) },
+			func() { n.check(errors.Join(unix.Mount(spare, disk, "", unix.MS_BIND, ""), unix.Unmount(spare, 0))) },
+		},
 		"read-only file system": {func() { remount(unix.MS_RDONLY) }, func() { remount(0) }},
 	} {
 		awaitFinding(t, n.asOperator(), severityOK, checkBackups, "the newest is")
@@ -61,7 +65,7 @@ func TestSmallDisksOfBackups(t *testing.T) {
 	n.kill()
 	n.restore()
 	n.startReady()
-	n.wantBalance(2)
+	n.wantBalance(3)
 }
 
 // The backups share the file system of the data directory, and the node archives more than that holds.

@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
 )
 
 // A nodeWithBackups is a standalone node with a balance and a directory of backups.
@@ -110,6 +112,8 @@ func TestRestoreUndoesAWrongChange(t *testing.T) {
 		return tkcoord(t, append([]string{"snapshot", "restore", n.backups, "--data", t.TempDir(), "--yes", "--until", moment}, args...)...)
 	}
 	restoreUntil(index).wants(t, exitUsage, `.*add --choose safety.*\n`)
+	restoreUntil("").wants(t, exitUsage, `(?s).*--until: got an empty value.*`)
+	wantInOutput(t, restoreUntil("0s", "--choose", "service").stdout, "discarded nothing")
 	restoreUntil("yesterday").wants(t, exitUsage, `(?s).*--until: got "yesterday", want a time.*`)
 	restoreUntil(fmt.Sprint(time.Now().UnixMilli())).wants(t, exitUsage, `(?s).*but the backups end at entry.*`)
 	restoreUntil("24h").wants(t, exitFailed, `.*has no snapshot that can be used \(the oldest has entry.*\n`)
@@ -120,9 +124,27 @@ func TestRestoreUndoesAWrongChange(t *testing.T) {
 	n.awaitOutput(0, "snapshot saved")
 	n.topUp(1)
 	n.stop()
+	tkcoord(t, "journal", n.backups).wants(t, exitDone, "")
+	restoreUntil("1799429685").wants(t, exitFailed, `.*has no entry 1799429685.*\n`) // This is a Unix time in seconds.
+	wantInOutput(t, restoreUntil(index, "--choose", "service").stdout, "with at least 1 top-up format")
 	n.restore() // The discarded top-up is still in the directory, and must stay discarded.
 	n.startReady()
 	n.wantBalance(501)
+}
+
+func TestRecoveryDoubtsAClockThatIsWeeksAhead(t *testing.T) {
+	const day = clock.Millis(24 * 3_600_000)
+	for _, tt := range []struct {
+		run       recoveryRun
+		isRefused bool
+	}{
+		{recoveryRun{wall: 6 * day}, false}, {recoveryRun{wall: 40 * day}, true},
+		{recoveryRun{wall: 40 * day, acceptsClock: true}, false}, {recoveryRun{wall: 40 * day, force: true, yes: true}, true},
+	} {
+		if err := tt.run.checkClock(); (err != nil) != tt.isRefused {
+			t.Errorf("%+v: %v", tt.run, err)
+		}
+	}
 }
 
 func TestRolledBackVolumeIsRefused(t *testing.T) {

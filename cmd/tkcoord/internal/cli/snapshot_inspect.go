@@ -62,14 +62,26 @@ type logReport struct {
 	// NewestIndex is the last entry in the directory. The entries after LastIndex are discarded, and have DiscardedTopUps.
 	NewestIndex     uint64 `json:"newest_index"`
 	DiscardedTopUps int64  `json:"discarded_topups"`
+	// hasLimit is true if --until was given.
+	hasLimit bool
 }
 
 func (r *logReport) addRows(t *table, now time.Time) {
 	t.row("log", fmt.Sprintf("up to entry %d, which adds %d to the snapshot", r.LastIndex, r.Entries))
-	t.row("state of", fmt.Sprintf("%s, %v ago", formatMillis(r.LastMs), now.Sub(time.UnixMilli(r.LastMs)).Round(time.Second)))
+	t.row("state of", formatMillis(r.LastMs)+", "+describeAge(now.Sub(time.UnixMilli(r.LastMs))))
 	if r.NewestIndex > r.LastIndex {
 		t.row("discarded", fmt.Sprintf("entries up to %d, with at least %s", r.NewestIndex, pluralize(r.DiscardedTopUps, "top-up")))
+	} else if r.hasLimit {
+		t.row("discarded", "nothing, because no entry is later than --until")
 	}
+}
+
+// describeAge says how long ago something was, which a wrong clock can make negative.
+func describeAge(age time.Duration) string {
+	if age < -time.Second {
+		return fmt.Sprintf("%v ahead of this machine's clock", -age.Round(time.Second))
+	}
+	return fmt.Sprintf("%v ago", max(0, age).Round(time.Second))
 }
 
 func newSnapshotReport(path string, h transport.BackupHeader, size int64) *snapshotReport {
@@ -88,8 +100,8 @@ func (r *snapshotReport) addContents(m *fsm.Machine) {
 func (r *snapshotReport) table(now time.Time) *table {
 	t := &table{minWidth: labelWidth}
 	t.row("cluster", fmt.Sprintf("%s (%s), generation %s", r.Cluster, r.ClusterID, generationText(r.Generation)))
-	t.row("saved", fmt.Sprintf("%s by node %s, %v ago",
-		formatSeconds(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
+	age := describeAge(now.Sub(time.UnixMilli(int64(r.Wall))))
+	t.row("saved", fmt.Sprintf("%s by node %s, %s", formatSeconds(int64(r.Wall)), r.Node, age))
 	t.row("clock", formatMillis(int64(r.Clock)))
 	t.row("entry", r.Index)
 	if r.Log != nil {

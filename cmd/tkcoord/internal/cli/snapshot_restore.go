@@ -58,6 +58,9 @@ has newer data than the snapshot.`,
 				c.addrs = nil // the default address is this node, which is stopped
 			}
 			r.resolveDataDir(cmd)
+			if cmd.Flags().Changed("until") && until == "" { // A script's variable is not set.
+				return usagef("--until: got an empty value, want a time, an age or an index")
+			}
 			moment, err := parseUntil(until, time.Now())
 			if err != nil {
 				return err
@@ -136,6 +139,9 @@ func (a *cli) restore(ctx context.Context, c *client, state *backupState, node s
 		if err := a.showRestore(report, r, servesByDefault); err != nil {
 			return err
 		}
+	}
+	if err := r.checkClock(); err != nil {
+		return err
 	}
 	if !r.force {
 		if err := checkOldClusterStopped(ctx, c, head.ClusterID, head.Members); err != nil {

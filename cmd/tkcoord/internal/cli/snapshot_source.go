@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"time"
 
@@ -59,6 +60,13 @@ func (a *cli) loadBackup(ctx context.Context, path string, until backup.Until) (
 	for _, skipped := range s.Skipped {
 		fmt.Fprintf(a.stderr, "warning: skipping %s\n", oneLine(skipped.Error()))
 	}
+	hasClockAlarm := slices.ContainsFunc(s.Machine.Alarms(), func(a fsm.RaisedAlarm) bool {
+		return a.Kind == fsm.AlarmClock || a.Kind == fsm.AlarmClockJump
+	})
+	if until.Time != 0 && hasClockAlarm {
+		return nil, usagef("--until: the cluster clock differed from the wall clock at that time, so give an index; the last before %s "+
+			"on the cluster clock is %d, and the IDs in the journal have others", formatMillis(int64(until.Time)), s.Machine.Index())
+	}
 	s.index, s.now = s.Machine.Index(), s.Machine.Now()
 	return s, nil
 }
@@ -93,6 +101,8 @@ func loadDirectory(ctx context.Context, dir string, until backup.Until) (*backup
 	restored, err := c.Restore(ctx, until)
 	incomplete, isIncomplete := errors.AsType[*backup.IncompleteError](err)
 	switch {
+	case ctx.Err() != nil:
+		return nil, errInterrupted
 	case errors.Is(err, fsm.ErrNewFormat):
 		return nil, hint(err, "upgrade tkcoord here")
 	case isIncomplete:
@@ -116,7 +126,7 @@ func (s *backupState) report() *snapshotReport {
 	r.addContents(s.Machine)
 	if s.isContinuous() || s.until != (backup.Until{}) {
 		r.Log = &logReport{Entries: s.Entries, LastIndex: s.index, LastMs: int64(s.now), NewestIndex: s.Newest.Index}
-		r.Log.DiscardedTopUps = s.DiscardedTopUps
+		r.Log.DiscardedTopUps, r.Log.hasLimit = s.DiscardedTopUps, s.until != backup.Until{}
 	}
 	return r
 }
