@@ -95,6 +95,22 @@ func (b *backupTest) topUp(n int) {
 	}
 }
 
+// saveSnapshot adds a snapshot to the directory, as another node that shares it would.
+func (b *backupTest) saveSnapshot() {
+	b.Helper()
+	snapshot, err := b.cluster.Leader().Server().Node().Backup(b.Context())
+	b.check(err)
+	defer snapshot.Release()
+	snapshot.Header.IsContinuous = true
+	f, err := backup.CreatePartial(b.dir)
+	b.check(err)
+	defer f.Discard()
+	_, err = snapshot.WriteTo(f)
+	b.check(err)
+	_, err = f.PublishSnapshot(&snapshot.Header)
+	b.check(err)
+}
+
 // A moment is the state of the leader after one entry.
 type moment struct {
 	index  uint64

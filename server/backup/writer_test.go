@@ -89,6 +89,20 @@ func TestOldFilesArePruned(t *testing.T) {
 	}
 }
 
+// A snapshot that another node has saved lies in the middle of a segment.
+func TestPruningKeepsASegmentThatSpansTheOldestSnapshot(t *testing.T) {
+	runBackupTest(t, 1, func(b *backupTest) {
+		b.topUp(20)
+		b.saveSnapshot()
+		b.topUp(20)
+		b.cluster.Nodes[0].Restart(func(*server.Config) {}) // The node begins another segment.
+		b.topUp(20)
+		b.wantUpToDate()
+		b.check(b.list().Prune(1))
+		b.wantRestored(backup.Until{}, b.presentMoment())
+	})
+}
+
 func TestNodesThatShareADirectoryShareTheSchedule(t *testing.T) {
 	runBackupTest(t, 3, func(b *backupTest) {
 		first := len(b.files("*.snap"))
@@ -118,6 +132,18 @@ func TestLostFilesAreReplaced(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The archiver does not wait for an inspection, because frames that it appended to a segment that was cut could not be read.
+func TestCutSegmentIsWrittenAgainAtOnce(t *testing.T) {
+	runBackupTest(t, 1, func(b *backupTest) {
+		b.topUp(40)
+		b.wantUpToDate()
+		segments := b.files("*.entries")
+		b.check(os.Truncate(segments[len(segments)-1], 100))
+		b.topUp(1)
+		b.wantUpToDate()
+	})
 }
 
 func TestDirectoryIsGone(t *testing.T) {
