@@ -177,10 +177,12 @@ func (n *testNode) Digest(context.Context, *tkcoordv1.DigestRequest) (*tkcoordv1
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	digest := c.fake.Machine().Freeze().Digest()
-	res := &tkcoordv1.DigestResponse{Index: c.fake.Index(), Equal: c.odd < 0}
+	res := &tkcoordv1.DigestResponse{Index: c.fake.Index(), Equal: c.odd < 0 && !c.hashesSlowly}
 	for i, m := range c.nodes {
 		d := &tkcoordv1.NodeDigest{NodeId: m.id, Digest: digest}
 		switch {
+		case c.hashesSlowly:
+			d.Digest, d.Error = "", "no digest in time"
 		case i == c.odd:
 			d.Digest = "deadbeef"
 		case i == 2:

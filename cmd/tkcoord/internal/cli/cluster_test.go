@@ -55,6 +55,8 @@ type testCluster struct {
 	leader int    // index of the node that leads, -1 for none
 	odd    int    // index of the node whose digest differs, -1 for none
 	twice  string // a node that is listed twice, "" for none
+	// hashesSlowly is true if no node reports a digest.
+	hashesSlowly bool
 }
 
 // A testNode implements the gRPC services of one node.

@@ -3,7 +3,9 @@ package cli
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -35,6 +37,9 @@ alarm.`,
 			}
 			if err := a.showDigest(res); err != nil {
 				return err
+			}
+			if !slices.ContainsFunc(res.Nodes, func(n *tkcoordv1.NodeDigest) bool { return n.Digest != "" }) {
+				return hint(errors.New("no node has reported a digest, so nothing was compared"), "try again when the nodes are less busy")
 			}
 			if !res.Equal {
 				return hint(fmt.Errorf("the replicas differ at index %d", res.Index), "tkcoord status shows the alarm")

@@ -100,4 +100,6 @@ func TestDigest(t *testing.T) {
 	r = c.on("operator", "digest", "-o", "json")
 	r.wants(t, exitFailed, `tkcoord: operator digest: the replicas differ at index 1 \(tkcoord status shows the alarm\)\n`)
 	c.golden(r, "digest-odd.json")
+	c.set(func() { c.hashesSlowly = true })
+	c.on("operator", "digest").wants(t, exitFailed, `tkcoord: operator digest: no node has reported a digest, so nothing was compared .*\n`)
 }
