@@ -203,8 +203,13 @@ func timeOf(events []providerEvent, i int) time.Time {
 	return subscriptionEnd.AddDate(1, 0, 0)
 }
 
-// skipTo lets the time until at pass while the nodes are down, and waits until the cluster's clock has caught up.
+// skipTo lets the time until at pass while the nodes are down, and waits until the cluster's clock has caught up. It starts the
+// nodes every few days, because after more than a week they would not follow their wall clocks.
 func skipTo(c *servertest.Cluster, at time.Time) {
+	const maxDowntime = 6 * day
+	if time.Until(at) > maxDowntime {
+		skipTo(c, at.Add(-maxDowntime))
+	}
 	for _, n := range c.Nodes {
 		n.Kill()
 	}

@@ -158,6 +158,9 @@ type Node struct {
 
 // Start starts a node that was stopped or killed, and does nothing if the node is running. If a
 // majority of the nodes is then running, Start waits until all of them are ready.
+//
+// As in production, a cluster whose nodes were all down for more than seven days continues on its
+// old time. To let more time pass, start the nodes in between.
 func (n *Node) Start() {
 	n.t.Helper()
 	n.inner.Start()
