@@ -21,7 +21,8 @@ type LogPosition struct {
 
 // Contradicts reports whether p and other are known to be different entries with the same index.
 func (p LogPosition) Contradicts(other LogPosition) bool {
-	return p.Index == other.Index && p.Checksum != other.Checksum && p.Checksum != 0 && other.Checksum != 0
+	areKnown := p.Checksum != 0 && other.Checksum != 0
+	return areKnown && p.Index == other.Index && p.Checksum != other.Checksum
 }
 
 // ReadCommands returns the data of a log entry, or nil if the state machine does not apply the entry. It fails if the log no longer has

@@ -150,7 +150,8 @@ func (n *Node) steerClock(ctx context.Context) error {
 			applied, err := n.Propose(ctx, fsm.Step{To: to})
 			if err := errors.Join(err, applied.Err); err == nil {
 				n.lag.Add(int64(now - to))
-				// A step after a long outage, or by a lone voter, is not bounded by the reference time, which must follow it.
+				// The reference time limits how far other steps may go. It has not limited a step after a long outage or a step of a
+				// lone voter, so it is raised to the new time, from which any further jump is then measured.
 				if n.clock.reference() == 0 || n.IsLoneVoter() {
 					n.clock.raiseReference(to)
 				}

@@ -118,9 +118,14 @@ func (n *inspector) inspect(ctx context.Context) (needsSnapshot bool, _ error) {
 	if c.foreign != "" { // The node may have begun anew while the disk was not mounted.
 		err = fmt.Errorf("%s belongs to another cluster, and a restore needs a directory with only one", c.foreign)
 	}
-	// A restore tells by the snapshot whether the node was standalone, and whether entries were archived.
-	isOutdated := snapshot.Header.Standalone != n.node.IsStandalone() || !snapshot.Header.IsContinuous
-	return !isRestorable || isOutdated || needsCompaction || n.isDueAfter(&snapshot), err
+	isUrgent := !isRestorable || needsCompaction || n.hasOutdatedHeader(&snapshot)
+	return isUrgent || n.isDueAfter(&snapshot), err
+}
+
+// hasOutdatedHeader reports whether s would mislead a restore, which tells by the header whether the node was standalone, and whether
+// entries were archived.
+func (n *inspector) hasOutdatedHeader(s *Snapshot) bool {
+	return s.Header.Standalone != n.node.IsStandalone() || !s.Header.IsContinuous
 }
 
 // setRestorable publishes the result of an inspection, which has begun when the archiver was at the entry archived.

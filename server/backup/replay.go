@@ -176,7 +176,8 @@ type Restored struct {
 	Skipped []error
 	// Newest is the newest entry in the directory. Machine lacks it only if an earlier moment was asked for.
 	Newest Point
-	// DiscardedTopUps counts the top-ups after that moment, of balances and under other journaled policies.
+	// DiscardedTopUps is the number of top-ups that Machine lacks because they came after the requested moment. It counts only the
+	// top-ups that a journal records: those of balances, and those under policies with `journal: true`.
 	DiscardedTopUps int64
 }
 

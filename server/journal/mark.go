@@ -27,7 +27,11 @@ type fileMark struct {
 // matches reports whether the file at path is as the node has left the marked file.
 func (m *fileMark) matches(path string) bool {
 	info, err := os.Stat(path)
-	if err != nil || !info.Mode().IsRegular() || info.Size() < m.Size || (m.IsFinal && info.Size() > m.Size) {
+	if err != nil || !info.Mode().IsRegular() {
+		return false
+	}
+	mayHaveGrown := !m.IsFinal // A node that has crashed may have written more lines after it had saved the mark.
+	if info.Size() < m.Size || (info.Size() > m.Size && !mayHaveGrown) {
 		return false
 	}
 	tail, err := readTail(path, m.Size, markBytes)

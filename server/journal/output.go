@@ -68,8 +68,7 @@ func (o *output) follow() error {
 	}
 	if o.isWatched() {
 		isReplaced := err == nil && info.Size() > 0 // A rotation leaves no file or an empty one, unlike an editor that keeps a backup.
-		old, err := o.file.Load().Stat()
-		o.onEnd(err != nil || isDeleted(old) || o.hasOtherSize(old) || isReplaced)
+		o.onEnd(isReplaced || !o.isIntact())
 	}
 	o.sync()
 	o.close()
@@ -88,6 +87,12 @@ func (o *output) follow() error {
 
 // isWatched reports whether the output is a regular file to which only this node should write.
 func (o *output) isWatched() bool { return o.path != "" && o.onEnd != nil && o.isRegular() }
+
+// isIntact reports whether the open file still exists under any name, and has the size with which the node has left it.
+func (o *output) isIntact() bool {
+	info, err := o.file.Load().Stat()
+	return err == nil && !isDeleted(info) && !o.hasOtherSize(info)
+}
 
 func (o *output) hasOtherSize(info os.FileInfo) bool { return o.isWatched() && info.Size() != o.size }
 
