@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/backup"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -15,10 +16,10 @@ import (
 func (c *Cluster) Backup() []byte {
 	c.t.Helper()
 	var b bytes.Buffer
-	backup, err := c.Leader().server.Node().Backup(c.t.Context())
+	snapshot, err := c.Leader().server.Node().Backup(c.t.Context())
 	if err == nil {
-		defer backup.Release()
-		_, err = backup.WriteTo(&b)
+		defer snapshot.Release()
+		_, err = snapshot.WriteTo(&b)
 	}
 	if err != nil {
 		c.t.Fatalf("servertest: back up cluster %s: %v", c.name, err)
@@ -28,20 +29,37 @@ func (c *Cluster) Backup() []byte {
 
 // Restore kills all nodes, and starts the first one as a cluster of one node with the state of a Backup, as
 // "tkcoord snapshot restore" does. The cluster's policies are then on a recovery hold.
-func (c *Cluster) Restore(backup []byte) {
+func (c *Cluster) Restore(snapshot []byte) {
 	c.t.Helper()
-	c.restore(c.readBackup(backup), false)
+	c.restore(c.readBackup(snapshot), false)
 }
 
 // RestoreForService is like Restore, but has the effect of "--choose service": no policy is put on hold.
-func (c *Cluster) RestoreForService(backup []byte) {
+func (c *Cluster) RestoreForService(snapshot []byte) {
 	c.t.Helper()
-	c.restore(c.readBackup(backup), true)
+	c.restore(c.readBackup(snapshot), true)
 }
 
-func (c *Cluster) readBackup(backup []byte) *fsm.Machine {
+// RestoreDirectoryForService is like RestoreForService, but takes the newest state in a directory of continuous backups.
+func (c *Cluster) RestoreDirectoryForService(dir string) {
 	c.t.Helper()
-	_, m, err := transport.ReadBackup(bytes.NewReader(backup))
+	for _, n := range c.Nodes {
+		n.Kill()
+	}
+	contents, err := backup.List(dir)
+	if err != nil {
+		c.t.Fatalf("servertest: restore cluster %s: %v", c.name, err)
+	}
+	restored, err := contents.Restore(c.t.Context(), backup.Until{})
+	if err != nil {
+		c.t.Fatalf("servertest: restore cluster %s: %v", c.name, err)
+	}
+	c.restore(restored.Machine, true)
+}
+
+func (c *Cluster) readBackup(snapshot []byte) *fsm.Machine {
+	c.t.Helper()
+	_, m, err := transport.ReadBackup(bytes.NewReader(snapshot))
 	if err != nil {
 		c.t.Fatalf("servertest: restore cluster %s: %v", c.name, err)
 	}
