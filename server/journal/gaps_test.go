@@ -129,6 +129,8 @@ func TestChangedFile(t *testing.T) {
 		"extended": {func(t *testing.T, path string) error {
 			return os.WriteFile(path, []byte(readFile(t, path)+"{}\n"), 0o600)
 		}, "changed:3-5"},
+		"overwritten in place": {func(_ *testing.T, path string) error { return overwrite(path, 0) }, "changed:3-5"},
+		"touched":              {func(_ *testing.T, path string) error { return os.Chtimes(path, time.Now(), time.Now()) }, ""},
 		"edited with a backup": {func(t *testing.T, path string) error {
 			return errors.Join(os.Rename(path, path+".bak"), os.WriteFile(path, withoutFirstLine(t, path+".bak"), 0o600))
 		}, "changed:3-5"},
@@ -166,6 +168,66 @@ func TestChangedFile(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+// overwrite changes one byte of a file, and keeps its length.
+func overwrite(path string, offset int64) error {
+	f, err := os.OpenFile(path, os.O_WRONLY, 0)
+	if err != nil {
+		return err
+	}
+	_, err = f.WriteAt([]byte{0}, offset)
+	// The real clock may not have advanced since the file was written.
+	return errors.Join(err, f.Close(), os.Chtimes(path, time.Now(), time.Now()))
+}
+
+// The file takes several steps of the scrub, keeps growing, and is changed far from its end, which a fileMark does not cover.
+func TestOverwrittenLargeFile(t *testing.T) {
+	const entries = 15_000
+	for _, interruption := range []string{"none", "stop", "crash"} {
+		t.Run(interruption, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cfg, dir := Config{Path: filepath.Join(t.TempDir(), "journal")}, t.TempDir()
+				w := startWriter(t, cfg, dir)
+				defer func() { w.Close() }()
+				appendCharges(w, 1, entries)
+				last := uint64(entries)
+				grow := func() {
+					for range 20 {
+						last++
+						appendCharges(w, last, last)
+						time.Sleep(watchInterval)
+					}
+				}
+				grow()
+				wantOpenGaps(t, w.record, "")
+				if interruption == "crash" {
+					crashed := t.TempDir()
+					check(t, os.CopyFS(crashed, os.DirFS(dir)))
+					dir = crashed
+				}
+				if interruption != "none" {
+					w.Close()
+					w = startWriter(t, cfg, dir)
+					grow()
+					wantOpenGaps(t, w.record, "")
+				}
+
+				check(t, overwrite(cfg.Path, scrubBytes+1))
+				grow()
+				gaps := w.record.OpenGaps()
+				if len(gaps) != 1 || gaps[0].Reason != GapChanged {
+					t.Fatalf("the open gaps are %v, want one with the reason %s", gaps, GapChanged)
+				}
+				_, err := w.record.Accept(gaps)
+				check(t, err)
+				w.Close()
+				w = startWriter(t, cfg, dir)
+				grow()
+				wantOpenGaps(t, w.record, "") // The change is reported only once.
+			})
+		})
 	}
 }
 

@@ -14,27 +14,27 @@ const markBytes = 1 << 10
 
 // A fileMark lets a node recognize the file that it has last written, under any name.
 type fileMark struct {
-	// Path is absolute, and Size is in bytes. TailSum is the CRC-32 of up to markBytes before Size.
-	Path    string `json:"path"`
-	Size    int64  `json:"size"`
-	TailSum uint32 `json:"tail_sum"`
+	// Path is absolute. Written is what the node has written to the file, and TailSum is the CRC-32 of up to markBytes before its end.
+	Path    string      `json:"path"`
+	Written summedRange `json:"written"`
+	TailSum uint32      `json:"tail_sum"`
 	// IsFinal is true if the node has stopped without writing any more.
 	IsFinal bool `json:"final,omitempty"`
 	// After is the entry before the node's first line in the file.
 	After fsm.JournalPosition `json:"after"`
 }
 
-// matches reports whether the file at path is as the node has left the marked file.
+// matches reports whether the file at path has the length and the tail with which the node has left the marked file.
 func (m *fileMark) matches(path string) bool {
 	info, err := os.Stat(path)
 	if err != nil || !info.Mode().IsRegular() {
 		return false
 	}
 	mayHaveGrown := !m.IsFinal // A node that has crashed may have written more lines after it had saved the mark.
-	if info.Size() < m.Size || (info.Size() > m.Size && !mayHaveGrown) {
+	if info.Size() < m.Written.End || (info.Size() > m.Written.End && !mayHaveGrown) {
 		return false
 	}
-	tail, err := readTail(path, m.Size, markBytes)
+	tail, err := readTail(path, m.Written.End, markBytes)
 	return err == nil && crc32.ChecksumIEEE(tail) == m.TailSum
 }
 

@@ -37,9 +37,11 @@ type output struct {
 	// syncErr is the error of a sync since the last call of takeSyncError. Lines that were written before it may be lost.
 	syncErr error
 
-	// size is how many bytes the node has left in the regular file at path, and tail has the last markBytes of them.
-	size int64
-	tail []byte
+	// written is what the node has written to the regular file at path, and so ends where that file should end. tail has the last
+	// markBytes of the file.
+	written summedRange
+	tail    []byte
+	pass    scrubPass
 	// onEnd is called when the file at path has been rotated, or has been changed by something else, and so is no longer the one that the
 	// node has written to. It may be nil.
 	onEnd func(isChanged bool)
@@ -94,11 +96,13 @@ func (o *output) isIntact() bool {
 	return err == nil && !isDeleted(info) && !o.hasOtherSize(info)
 }
 
-func (o *output) hasOtherSize(info os.FileInfo) bool { return o.isWatched() && info.Size() != o.size }
+func (o *output) hasOtherSize(info os.FileInfo) bool {
+	return o.isWatched() && info.Size() != o.written.End
+}
 
-// readEnd sets o.size and o.tail for a file that has just been opened.
+// readEnd sets o.written and o.tail for a file that has just been opened.
 func (o *output) readEnd() error {
-	o.size, o.tail = 0, nil
+	o.written, o.tail, o.pass = summedRange{}, nil, scrubPass{}
 	if !o.isRegular() {
 		return nil
 	}
@@ -106,14 +110,14 @@ func (o *output) readEnd() error {
 	if err != nil {
 		return err
 	}
-	o.size = info.Size()
-	o.tail, err = readTail(o.path, o.size, markBytes)
+	o.written = emptyRangeAt(info.Size())
+	o.tail, err = readTail(o.path, info.Size(), markBytes)
 	return err
 }
 
-// noteAppended updates o.size and o.tail for bytes that have stayed in the file.
+// noteAppended updates o.written and o.tail for bytes that have stayed in the file.
 func (o *output) noteAppended(b []byte) {
-	o.size += int64(len(b))
+	o.written.add(b)
 	o.tail = append(o.tail, b[max(0, len(b)-markBytes):]...)
 	o.tail = o.tail[:copy(o.tail, o.tail[max(0, len(o.tail)-markBytes):])]
 }

@@ -49,7 +49,7 @@ const (
 	// The Writer saves the checkpoint with each snapshot, gap and rotation, when it is closed, and after every checkpointLines lines,
 	// which bounds the lines that a restart repeats.
 	checkpointLines = 10_000
-	// watchInterval is how often an idle Writer looks at its file.
+	// watchInterval is how often a Writer looks at its file, even if it is idle.
 	watchInterval = time.Second
 	// retryInterval is the pause after a failed write.
 	retryInterval = time.Second
@@ -242,9 +242,11 @@ func (w *Writer) follow() error {
 	if !w.isMarkChecked {
 		w.isMarkChecked = true
 		hasSamePath := w.out.isWatched() && w.mark.Path == absolutePath(w.out.path)
-		if !hasSamePath || !w.mark.matches(w.mark.Path) {
-			isReplaced := hasSamePath && w.mark.IsFinal && w.out.size > 0
-			w.endFile(w.mark.Size > 0 && (isReplaced || !w.mark.isFound()))
+		if hasSamePath && w.mark.matches(w.mark.Path) {
+			w.out.adopt(w.mark.Written)
+		} else {
+			isReplaced := hasSamePath && w.mark.IsFinal && w.out.written.End > 0
+			w.endFile(w.mark.Written.End > 0 && (isReplaced || !w.mark.isFound()))
 		}
 		// NB: This precedes the first write, which a start after a crash would otherwise take for a change by something else.
 		w.logSaveError(w.record.save(func(c *checkpoint) bool {
@@ -256,6 +258,15 @@ func (w *Writer) follow() error {
 		w.mark.Path = absolutePath(w.out.path)
 	}
 	return nil
+}
+
+// watch looks for a rotation of the file, and for changes by something else. It ignores errors, which the next write reports.
+func (w *Writer) watch() {
+	if w.follow() != nil {
+		return
+	}
+	defer w.beginBusy()()
+	w.out.scrub()
 }
 
 func absolutePath(path string) string {
@@ -430,7 +441,7 @@ func (w *Writer) run() {
 		select {
 		case <-w.wake:
 		case <-ticker.C:
-			_ = w.follow() // The next write reports the error.
+			w.watch()
 		case <-w.stopping:
 			isStopping = true
 			_ = w.follow()
@@ -537,7 +548,7 @@ func (w *Writer) saveCheckpoint(isFinal bool) {
 		w.mu.Unlock()
 	}
 	if w.out.isWatched() {
-		w.mark.Size, w.mark.TailSum, w.mark.IsFinal = w.out.size, crc32.ChecksumIEEE(w.out.tail), isFinal
+		w.mark.Written, w.mark.TailSum, w.mark.IsFinal = w.out.written, crc32.ChecksumIEEE(w.out.tail), isFinal
 	}
 	if err == nil {
 		w.saved = w.written
