@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/health"
@@ -228,7 +229,10 @@ func TestRollbackIsNoticedLater(t *testing.T) {
 					b.check(os.Mkdir(b.dir, 0o700))
 				}
 				b.topUp(tt.topUps)
-				b.cluster.Nodes[0].Restart(func(*server.Config) { b.check(os.RemoveAll(b.dir)) })
+				b.cluster.Nodes[0].Restart(func(*server.Config) {
+					synctest.Wait() // A node does not wait for a snapshot that it has abandoned, because the directory may hang.
+					b.check(os.RemoveAll(b.dir))
+				})
 				b.check(os.Rename(b.dir+".unmounted", b.dir))
 				before := b.readFiles()
 				for range 2 {
