@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/batch"
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/console"
 	"github.com/tkcoord/tkcoord/server/guard"
@@ -101,7 +102,8 @@ func (s *Server) openAPI() error {
 	if s.listeners.api != nil {
 		s.api = httpapi.NewServer(httpapi.Config{
 			Guard: s.guard, Backend: s.services, Services: s.services, Clock: s.node.ClusterTime, Console: s.newConsole(), Log: s.log,
-			Hosts: append([]string{s.cfg.AdvertiseHost}, s.cfg.API.Hosts...),
+			Batches: &batch.Server{Guard: s.guard, Decider: s.services.Decider(), Traces: s.traces, Log: s.log},
+			Hosts:   append([]string{s.cfg.AdvertiseHost}, s.cfg.API.Hosts...),
 		})
 	}
 	return nil

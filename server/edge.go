@@ -23,6 +23,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
+	"github.com/tkcoord/tkcoord/server/batch"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/guard"
@@ -140,6 +141,7 @@ func (e *Edge) openFrontEnds() (err error) {
 	if e.listeners.api != nil {
 		e.api = httpapi.NewServer(httpapi.Config{
 			Guard: g, Backend: backend, PassOn: c.PassOn, Clock: c.Now, Hosts: e.cfg.API.Hosts, Log: e.cfg.Log,
+			Batches: &batch.Server{Guard: g, Decider: e.decider, Observe: backend.countCharge, Log: e.cfg.Log},
 		})
 	}
 	if e.listeners.envoy != nil {
@@ -287,8 +289,12 @@ type edgeBackend struct {
 // decide decides a charge of any front end, and counts the result.
 func (b edgeBackend) decide(ctx context.Context, r *decide.Request) (decide.Result, error) {
 	res, err := b.edge.decider.Decide(ctx, r)
-	b.edge.metrics.countCharge(b.Catalog(), r, &res, err)
+	b.countCharge(r, &res, err)
 	return res, err
+}
+
+func (b edgeBackend) countCharge(r *decide.Request, res *decide.Result, err error) {
+	b.edge.metrics.countCharge(b.Catalog(), r, res, err)
 }
 
 // Decide implements httpapi.Backend.

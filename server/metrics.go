@@ -23,6 +23,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/policy/strategy"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
@@ -227,7 +228,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchHub(own, s.hub),
 		watchAdmission(own, s.guard),
 		watchBounds(own, s.node),
-		watchDenialCache(own, s.services),
+		watchDecider(own, s.services),
 		watchRegions(own, s.node, s.services),
 		watchParent(own, s.node, s.parent, s.services),
 		watchCertificates(own, s.cfg.Node.TLS, s.guard.ExpiringCallers),
@@ -236,15 +237,22 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 	)
 }
 
-// watchDenialCache registers the counter of the denials that the node repeats from its cache.
-func watchDenialCache(meter metric.Meter, s *service.Services) error {
-	_, err := meter.Int64ObservableCounter("tkcoord.denials.cached",
-		metric.WithDescription("Checks that this node denied from its cache of recent denials, without a log entry."),
-		metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
-			o.Observe(s.Decider().CachedDenials())
-			return nil
-		}))
-	return err
+// watchDecider registers the counters of the checks that the node has decided without the log, or without remembering them.
+func watchDecider(meter metric.Meter, s *service.Services) error {
+	observe := func(name, description string, count func(*decide.Decider) int64) error {
+		_, err := meter.Int64ObservableCounter(name, metric.WithDescription(description),
+			metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
+				o.Observe(count(s.Decider()))
+				return nil
+			}))
+		return err
+	}
+	return errors.Join(
+		observe("tkcoord.denials.cached", "Checks that this node denied from its cache of recent denials, without a log entry.",
+			(*decide.Decider).CachedDenials),
+		observe("tkcoord.checks.unremembered", "Checks that a retry would count again, because the cluster had no room to remember them.",
+			(*decide.Decider).UnrememberedChecks),
+	)
 }
 
 // watchNode registers the metrics for the state of the Raft node, and those of watchPolicies.

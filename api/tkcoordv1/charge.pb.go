@@ -166,7 +166,14 @@ type ChargeRequest struct {
 	ArrivalUs int64 `protobuf:"varint,10,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
 	// True if the caller may admit the request after the error UNAVAILABLE. A region that is cut off from
 	// its parent then responds with the denials that it knows, instead of that error.
-	MayFailOpen   bool `protobuf:"varint,11,opt,name=may_fail_open,json=mayFailOpen,proto3" json:"may_fail_open,omitempty"`
+	MayFailOpen bool `protobuf:"varint,11,opt,name=may_fail_open,json=mayFailOpen,proto3" json:"may_fail_open,omitempty"`
+	// Like idempotency_key, which must then be absent, for an ID that a client library generates for each
+	// request. It never matches an idempotency key. If the cluster has no room to remember a plain check,
+	// it decides the check without its ID.
+	RequestId string `protobuf:"bytes,12,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// True if request_id was never sent before. Leased credits or a cached denial may then answer a plain
+	// check. The retry of a check that was paid from a lease counts again.
+	FirstAttempt  bool `protobuf:"varint,13,opt,name=first_attempt,json=firstAttempt,proto3" json:"first_attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -274,6 +281,20 @@ func (x *ChargeRequest) GetArrivalUs() int64 {
 func (x *ChargeRequest) GetMayFailOpen() bool {
 	if x != nil {
 		return x.MayFailOpen
+	}
+	return false
+}
+
+func (x *ChargeRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
+func (x *ChargeRequest) GetFirstAttempt() bool {
+	if x != nil {
+		return x.FirstAttempt
 	}
 	return false
 }
@@ -1059,7 +1080,7 @@ var File_tkcoord_v1_charge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/charge.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xdb\x03\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\x9f\x04\n" +
 	"\rChargeRequest\x12,\n" +
 	"\x05parts\x18\x01 \x03(\v2\x16.tkcoord.v1.ChargePartR\x05parts\x12*\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x16.tkcoord.v1.ChargeModeR\x04mode\x129\n" +
@@ -1074,7 +1095,10 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\n" +
 	"arrival_us\x18\n" +
 	" \x01(\x03R\tarrivalUs\x12\"\n" +
-	"\rmay_fail_open\x18\v \x01(\bR\vmayFailOpenB\n" +
+	"\rmay_fail_open\x18\v \x01(\bR\vmayFailOpen\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\f \x01(\tR\trequestId\x12#\n" +
+	"\rfirst_attempt\x18\r \x01(\bR\ffirstAttemptB\n" +
 	"\n" +
 	"\b_wait_msB\n" +
 	"\n" +

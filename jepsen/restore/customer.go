@@ -149,7 +149,9 @@ func (c *customer) send(ctx context.Context, method, url string, request body, r
 	}
 	defer res.Body.Close()
 	data, err := io.ReadAll(res.Body)
+	isDenial := res.StatusCode == http.StatusTooManyRequests && res.Header.Get("Content-Type") == "application/json"
 	switch {
+	case err == nil && isDenial:
 	case err != nil || res.StatusCode == http.StatusTooManyRequests || res.StatusCode >= http.StatusInternalServerError:
 		return fmt.Errorf("%w: %s: %s", errTryAgain, res.Status, data)
 	case res.StatusCode != http.StatusOK:

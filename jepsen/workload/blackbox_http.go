@@ -59,6 +59,9 @@ func (c *httpRequester) post(ctx context.Context, path string, request body, res
 		c.failovers.CompareAndSwap(failovers, failovers+1)
 	}
 	var problem struct{ Reason string }
+	if status == http.StatusTooManyRequests && isDenial(data) {
+		status = http.StatusOK
+	}
 	if status != http.StatusOK {
 		response = &problem
 	}
@@ -78,6 +81,12 @@ func (c *httpRequester) post(ctx context.Context, path string, request body, res
 		r.Outcome, r.Reason = history.Fail, fmt.Sprint(status, " ", problem.Reason)
 		r.IsRejected = status < http.StatusInternalServerError && status != http.StatusTooManyRequests
 	}
+}
+
+// isDenial reports whether the body of a response with the status 429 is a decision, and not an error.
+func isDenial(body []byte) bool {
+	var decision struct{ Allowed, Acquired *bool }
+	return json.Unmarshal(body, &decision) == nil && (decision.Allowed != nil || decision.Acquired != nil)
 }
 
 // send posts request to url, and returns the status and the body of the response.

@@ -168,6 +168,9 @@ func webClient(web *http.Client, url string) client {
 	}
 }
 
+// isProblem reports whether a response of the HTTP API is an error, as opposed to a result or a denial.
+func isProblem(res *http.Response) bool { return res.Header.Get("Content-Type") != "application/json" }
+
 // postJSON sends a body to an operation of a node's HTTP API that responds with a decision.
 func postJSON(ctx context.Context, web *http.Client, url, body string) (edge.Decision, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(body))
@@ -179,7 +182,7 @@ func postJSON(ctx context.Context, web *http.Client, url, body string) (edge.Dec
 		return edge.Decision{}, err
 	}
 	defer res.Body.Close()
-	if res.StatusCode != http.StatusOK {
+	if isProblem(res) {
 		return edge.Decision{}, errors.New(res.Status)
 	}
 	var d jsonv1.Decision

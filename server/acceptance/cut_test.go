@@ -128,7 +128,7 @@ func (s *session) post(path string, body object) (response object) {
 	if res.StatusCode >= http.StatusInternalServerError {
 		return nil
 	}
-	if err != nil || res.StatusCode != http.StatusOK {
+	if err != nil || isProblem(res) {
 		s.t.Errorf("%s %s: %s %v, %v", path, encoded, res.Status, response, err)
 	}
 	return response

@@ -39,7 +39,7 @@ func runJob(t *testing.T, client *http.Client, node *testcluster.Node, job int, 
 			return permit
 		}
 		defer res.Body.Close()
-		if err := json.NewDecoder(res.Body).Decode(&permit); err != nil || res.StatusCode != http.StatusOK {
+		if err := json.NewDecoder(res.Body).Decode(&permit); err != nil || isProblem(res) {
 			t.Errorf("job %d: %s: got %s, %v", job, path, res.Status, err)
 		}
 		return permit

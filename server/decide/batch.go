@@ -21,75 +21,104 @@ type Item struct {
 	Result    Result
 	Err       error
 	IsPending bool
+	// Await is set by Cluster.ExecuteOnce at an edge, if the node has not sent the outcome yet. It returns that outcome.
+	Await func() (Result, error)
 
 	q   *request
 	key cacheKey
-	// wasSent is true if the outcome is that of an attempt in this cluster's log.
-	wasSent bool
+	// hasAttempt is true if the outcome is that of Cluster.ExecuteOnce, and that attempt is not to be repeated.
+	hasAttempt bool
 	// awaitsDelay is true if the item is admitted, and is pending only until its turn in a leaky bucket.
 	awaitsDelay bool
 }
 
-// Attempt gives each item that has no error yet the outcome that the cache of denials or one
-// attempt in this cluster's log provides. The attempts share a log entry if they can. An item that
-// needs more than that is left pending for Complete. begin is when the batch has arrived.
+// AnswerLocally takes an item through the stages that need no other node: validation, the node's credits and the cache of denials. It
+// reports whether the item has its final outcome. Otherwise the item must be passed to Attempt. begin is when the batch has arrived.
+func (d *Decider) AnswerLocally(ctx context.Context, begin time.Time, x *Item) bool {
+	if x.Err == nil {
+		x.q, x.Err = d.accept(&x.Request)
+	}
+	if x.Err == nil {
+		x.Err = x.q.planWait(ctx, begin)
+	}
+	if x.Err != nil {
+		return true
+	}
+	x.q.arrivedAt = begin
+	x.Request = x.q.Request // Cluster.ExecuteOnce needs the patterns of long keys, and the terms of the wait.
+	if x.q.some(x.q.isIncurred) {
+		return false
+	}
+	if decisions := d.spendCredits(x.q); decisions != nil {
+		x.Result = Result{Decisions: decisions, IsLocal: true}
+	} else {
+		x.key = d.cacheKeyOf(x.q)
+		denial, isCached := d.repeatDenial(x.Context, x.q, x.key)
+		if !isCached {
+			return false
+		}
+		x.Result = denial
+	}
+	d.finishItem(ctx, x, time.Since(begin))
+	return true
+}
+
+// Attempt gives the items of a batch that AnswerLocally has left open the outcome of one attempt in this cluster's log. The attempts
+// share a log entry if they can. An item that needs more than that is left pending for Complete.
 func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 	toSend := make([]*Item, 0, len(items))
 	for _, x := range items {
-		if x.Err == nil {
-			x.q, x.Err = d.accept(&x.Request)
-		}
-		if x.Err == nil {
-			x.Err = x.q.planWait(ctx, begin)
-		}
-		if x.Err != nil {
-			continue
-		}
-		x.Request = x.q.Request // Node.ExecuteOnce needs the patterns of long keys, and the terms of the wait.
-		if !x.q.beginsInOwnLog() || x.q.some(x.q.isIncurred) {
-			x.IsPending = true
-			continue
-		}
-		x.key = d.cacheKeyOf(x.q)
-		denial, isCached := d.repeatDenial(x.Context, x.q, x.key)
-		x.Result, x.wasSent = denial, !isCached
-		if x.wasSent {
+		beginsHere := d.isAtEdge() || x.q.beginsInOwnLog()
+		x.IsPending = !beginsHere || x.q.some(x.q.isIncurred)
+		if !x.IsPending {
 			toSend = append(toSend, x)
 		}
 	}
-	if len(toSend) > 0 {
-		d.node.ExecuteOnce(ctx, toSend)
+	if len(toSend) == 0 {
+		return
 	}
+	d.cluster.ExecuteOnce(ctx, toSend)
+	took := time.Since(begin)
 	for _, x := range toSend {
-		if x.Err == nil {
+		if x.Err == nil && x.Await == nil {
 			d.learn(x.q, x.key, &x.Result)
 		}
+		// An edge has already retried the item for as long as that may help.
+		x.hasAttempt = d.isAtEdge() || !x.needsRetry() || ctx.Err() != nil
 		x.IsPending = d.needsMore(ctx, x)
+		if !x.IsPending {
+			d.finishItem(ctx, x, took)
+		}
 	}
-	took := time.Since(begin)
-	for _, x := range items {
-		if isDecided := !x.IsPending && !x.Result.Turn.IsQueued; isDecided && x.q != nil {
-			d.countInRegion(x.q, x.Err)
-		}
-		if x.Err != nil || x.IsPending {
-			continue
-		}
-		if !x.q.isKnown {
-			d.resolve(x.q)
-		}
-		d.record(x.Context, x.q, &x.Result, took)
-		x.awaitsDelay = x.q.longestDelay(&x.Result) > 0
-		x.IsPending = x.awaitsDelay
-		if !x.awaitsDelay {
-			x.Err = x.q.finishWait(ctx, &x.Result)
-		}
+}
+
+// finishItem records an item that has been decided or has failed after the time took. It leaves the item pending if its response must
+// be held until its turn.
+func (d *Decider) finishItem(ctx context.Context, x *Item, took time.Duration) {
+	if !x.Result.Turn.IsQueued {
+		d.countInRegion(x.q, x.Err)
+	}
+	if x.Err != nil || d.isAtEdge() {
+		return
+	}
+	if !x.q.isKnown {
+		d.resolve(x.q)
+	}
+	d.record(x.Context, x.q, &x.Result, took)
+	x.awaitsDelay = x.q.longestDelay(&x.Result) > 0
+	x.IsPending = x.awaitsDelay
+	if !x.awaitsDelay {
+		x.Err = x.q.finishWait(ctx, &x.Result)
 	}
 }
 
 // needsMore reports whether the outcome of an item's first attempt may still change.
 func (d *Decider) needsMore(ctx context.Context, x *Item) bool {
 	if x.Err == nil {
-		return x.Result.Wait != nil
+		return x.Result.Wait != nil || x.Await != nil
+	}
+	if x.FailMode != ReturnError {
+		return true
 	}
 	goesOn := x.needsRetry() || d.continuesAtParent(x.q, x.Err)
 	if goesOn && ctx.Err() == nil {
@@ -116,10 +145,13 @@ func (d *Decider) Complete(ctx context.Context, begin time.Time, x *Item) {
 		x.Err, x.IsPending = x.q.finishWait(ctx, &x.Result), false
 		return
 	}
+	if x.Await != nil {
+		x.Result, x.Err = x.Await()
+	}
 	if !x.HasHadNoEffect() || x.Result.Wait != nil {
 		x.q.Once.IsRetry = true
 	}
-	if x.wasSent && !x.needsRetry() {
+	if x.hasAttempt {
 		x.q.firstAttempt = x
 	}
 	x.Result, x.Err = d.complete(ctx, x.q, begin)

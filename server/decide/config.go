@@ -75,6 +75,9 @@ type Cluster interface {
 	// Execute has the leader decide r. It waits for a leader, and retries for as long as r cannot
 	// be charged twice. At an edge, it has a node take r through all stages, including its waits.
 	Execute(ctx context.Context, r *Request) (Result, error)
+	// ExecuteOnce makes one attempt at each of the items of a batch, in one log entry if possible, and stores their outcomes in
+	// them. At an edge, it has a node take them through all stages, and sets Item.Await for those that take longer.
+	ExecuteOnce(ctx context.Context, items []*Item)
 	// Diagnose returns the cause of err, with which a request has failed that arrived at begin and
 	// asked for the given number of decisions. It also counts those decisions as undecided if the
 	// cluster is at fault.
@@ -86,9 +89,6 @@ type Node interface {
 	// Query calls read with the node's replica of the state machine, which read must not modify or keep.
 	Query(read func(*fsm.Machine))
 
-	// ExecuteOnce makes one attempt at each of the items, in one log entry if possible, and stores
-	// their outcomes in them.
-	ExecuteOnce(ctx context.Context, items []*Item)
 	// AwaitRecall takes a result of r that has a Wait, and executes r again whenever the recall has
 	// made progress. If r runs out of time, its result keeps its Wait.
 	AwaitRecall(ctx context.Context, r *Request, waiting Result) (Result, error)

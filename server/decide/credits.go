@@ -39,11 +39,11 @@ func (q *request) isLeasable(i int) bool {
 	return p.Leasing.ByNodes || mayEarnLease
 }
 
-// appliesCreditsTo reports whether the node's credits have any part in q. They have none in a request that may be repeated, because
-// only the log recognizes a repetition, and because the response must stay as the log has stored it.
+// appliesCreditsTo reports whether the node's credits have any part in q. They have none in a request that may be a repetition,
+// because only the log recognizes one, and because the response must stay as the log has stored it.
 func (d *Decider) appliesCreditsTo(q *request) bool {
 	isPermitted := d.credits != nil && q.Credits != NoCredits
-	return isPermitted && q.isKnown && q.Once == Once{}
+	return isPermitted && q.isKnown && q.Once.isFirstAttempt()
 }
 
 // leasedPart returns the part with the index i in the form that Credits takes.
@@ -87,7 +87,8 @@ func (d *Decider) spendCreditsOfEnforced(q *request) (paid Result, groups []grou
 	// front end has added it.
 	isSeparable := func(i int) bool { return !q.isAlternative(i) && (q.Parts[i].Shadow || q.isLeasable(i)) }
 	hasShadowInStack := q.Mode == fsm.ModeAll && q.some(q.isInShadow)
-	if !hasShadowInStack || !d.mayUseCredits(q) || !q.every(isSeparable) {
+	mayBeRetried := q.Once != Once{} // The log would not recognize the whole request by its groups.
+	if !hasShadowInStack || mayBeRetried || !d.mayUseCredits(q) || !q.every(isSeparable) {
 		return Result{}, nil
 	}
 	enforced, groups := q.groupByShadow()

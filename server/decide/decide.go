@@ -27,6 +27,8 @@ type Decider struct {
 	credits  Credits
 	denials  denialCache
 	locality localityCounter
+	// unremembered is the result of UnrememberedChecks.
+	unremembered atomic.Int64
 }
 
 // New returns a Decider that leases no credits.
@@ -44,6 +46,18 @@ func (d *Decider) UseCredits(c Credits) { d.credits = c }
 // CachedDenials returns how many requests have been answered from the cache of denials. In
 // fsm.ModeEach, each part counts as one request.
 func (d *Decider) CachedDenials() int64 { return d.denials.hits.Load() }
+
+// UnrememberedChecks returns how many checks were sent without their request IDs, because the cluster had no room for their responses.
+func (d *Decider) UnrememberedChecks() int64 { return d.unremembered.Load() }
+
+// InRegion reports whether the Decider belongs to a node of a cluster that has a parent.
+func (d *Decider) InRegion() bool { return !d.isAtEdge() && d.node.InRegion() }
+
+// CountUndecided counts a check that has arrived at begin and has failed with err as undecided, if the cluster is at fault. It is for
+// a check with ReturnError whose caller has a fail mode of its own.
+func (d *Decider) CountUndecided(ctx context.Context, begin time.Time, err error) {
+	d.cluster.Diagnose(ctx, begin, 1, err)
+}
 
 // Decide decides r, which must have at least one part, and records the result. It does not modify
 // r. An error is that of fsm.Charge.Validate or fsm.CheckReservedPolicies, or one of those that [Cluster] describes.
@@ -139,6 +153,9 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 // decide takes a request, or a group of its parts, through the stages that can decide it. If it
 // fails after some parts were decided, it returns their decisions too; see Decider.split.
 func (d *Decider) decide(ctx context.Context, q *request) (Result, error) {
+	if d.isAtEdge() && q.firstAttempt != nil { // A node has decided the item, which must not be paid for again.
+		return d.askNode(ctx, q, q.firstAttempt.key)
+	}
 	if groups := q.groupByIndependentShadow(); groups != nil {
 		return d.split(ctx, q, q.notAsked(), groups, d.decide)
 	}

@@ -41,6 +41,9 @@ type script struct {
 	recorded   []string
 }
 
+// ExecuteOnce panics, because these tests send no batches.
+func (*script) ExecuteOnce(context.Context, []*Item) { panic("the script has no batches") }
+
 func newScript(failsOpen bool) (*script, *Decider) {
 	s := &script{cause: Outage}
 	d := New(Config{Catalog: s, View: s, Cluster: s, Node: s, Recorder: s, FailsOpen: failsOpen})

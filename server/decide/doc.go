@@ -44,7 +44,7 @@
 //     incurred.go has the steps that only incurred costs take, and wait.go those of a request that waits for its turn.
 //  5. split.go divides a request.
 //  6. undecided.go answers when nobody can decide.
-//  7. batch.go lets the items of one of the SDK's batches share their first attempt.
+//  7. batch.go lets the items of a batch share their first attempt.
 //  8. edge.go has the steps that differ in an edge process.
 //
 // This package is not a stable API.

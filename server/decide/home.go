@@ -43,7 +43,7 @@ func (d *Decider) awaitRecallOrRenewal(ctx context.Context, q *request, waiting 
 	isUncounted := res.Wait != nil && q.some(q.owesCost)
 	if hasNotWaited || isUncounted {
 		q.NoWait = true
-		return q.send(ctx, d.cluster.Execute)
+		return d.send(ctx, q, d.cluster.Execute)
 	}
 	return res, nil
 }
@@ -81,7 +81,7 @@ func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 		d.node.Query(func(m *fsm.Machine) { q.AtHome = m.ViewsAtHome(q.Parts, now) })
 		defer func() { q.AtHome = nil }()
 	}
-	return q.send(ctx, d.node.Forward)
+	return d.send(ctx, q, d.node.Forward)
 }
 
 // MayFailOpen reports whether r may be admitted if nobody decides it, by its caller or by a Decider with the given Config.FailsOpen.

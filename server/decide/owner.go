@@ -15,7 +15,7 @@ import (
 // unless it knows that only the root can decide. An edge leaves that choice to a node.
 func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
 	if d.isAtEdge() {
-		return q.send(ctx, d.cluster.Execute)
+		return d.execute(ctx, q)
 	}
 	if !d.node.InRegion() {
 		return d.askLog(ctx, q)
@@ -47,7 +47,7 @@ func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
 	// A region further up may be cut off too, and still decide q as the home of its keys, or by its fallbacks.
 	mayHaveHomeAbove := q.some(q.isDelegable) && !q.regionMayBeHome
 	mayBeDecidedAbove := mayHaveHomeAbove || q.some(q.hasFallback)
-	isCutOff := errors.Is(err, region.ErrParentUnreachable) && d.node.InRegion()
+	isCutOff := errors.Is(err, region.ErrParentUnreachable) && d.InRegion()
 	if isCutOff && mayBeDecidedAbove {
 		d.node.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
 	}
@@ -95,12 +95,8 @@ func (q *request) beginsInOwnLog() bool {
 }
 
 // askLog has this cluster's log decide q, and waits for a recall that may reverse a denial, and for the request's turn.
-func (d *Decider) askLog(ctx context.Context, q *request) (res Result, err error) {
-	if first := q.firstAttempt; first != nil {
-		res, err, q.firstAttempt = first.Result, first.Err, nil
-	} else {
-		res, err = q.send(ctx, d.cluster.Execute)
-	}
+func (d *Decider) askLog(ctx context.Context, q *request) (Result, error) {
+	res, err := d.execute(ctx, q)
 	if err == nil && res.Wait != nil {
 		res, err = d.awaitRecallOrRenewal(ctx, q, res)
 	}
@@ -166,15 +162,27 @@ func (d *Decider) retryWithFallbacks(ctx context.Context, q *request) (Result, e
 	return res, err
 }
 
+// execute passes q to Cluster.Execute, unless its batch has already done so.
+func (d *Decider) execute(ctx context.Context, q *request) (Result, error) {
+	if first := q.firstAttempt; first != nil {
+		q.firstAttempt = nil
+		return first.Result, first.Err
+	}
+	return d.send(ctx, q, d.cluster.Execute)
+}
+
 // send passes q to a method of Cluster or Node. If the cluster has no room for the response to an optional
 // idempotency key, send removes the key from q and tries again.
-func (q *request) send(ctx context.Context, to func(context.Context, *Request) (Result, error)) (Result, error) {
+func (d *Decider) send(ctx context.Context, q *request, to func(context.Context, *Request) (Result, error)) (Result, error) {
 	res, err := to(ctx, &q.Request)
-	if q.Once.IsOptional && errors.Is(err, fsm.ErrExhausted) {
-		q.Once = Once{}
-		return to(ctx, &q.Request)
+	if !q.Once.IsOptional || q.Once.Key == "" || !errors.Is(err, fsm.ErrExhausted) {
+		return res, err
 	}
-	return res, err
+	if q.Once.IsRequestID {
+		d.unremembered.Add(1)
+	}
+	q.Once = Once{}
+	return to(ctx, &q.Request)
 }
 
 // askBothOwners decides a mixed request, which no single log can decide. The region's own parts are

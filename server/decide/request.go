@@ -57,7 +57,18 @@ type Request struct {
 
 // MaySkipLog reports whether r may be denied without a log entry, if its policies allow that. A request that may repeat
 // an admitted one needs the log.
-func (r *Request) MaySkipLog() bool { return !r.SkipsCache && r.Once.Key == "" && !r.Once.IsRetry }
+func (r *Request) MaySkipLog() bool { return !r.SkipsCache && r.Once.isFirstAttempt() }
+
+// SetRequestID makes r take effect once under an ID that its client has generated. isFirstAttempt is true if the client has not sent
+// that ID before. The charge and the waiting options of r must already be set.
+//
+// The ID of a plain check is optional, and does not keep a first attempt from the node's credits and cached denials.
+func (r *Request) SetRequestID(id string, isFirstAttempt bool) {
+	asksToWait := r.Waiting.Arrival != 0 || (r.Waiting.WaitMs != nil && *r.Waiting.WaitMs > 0)
+	hasIncurredCost := slices.ContainsFunc(r.Parts, func(p fsm.Part) bool { return p.Incurred })
+	isPlainCheck := r.Mode == fsm.ModeAll && r.Reservation == nil && !asksToWait && !hasIncurredCost
+	r.Once = Once{Key: id, IsRequestID: true, IsOptional: isPlainCheck, IsRetry: !isFirstAttempt || !isPlainCheck}
+}
 
 // A Caller says on whose behalf a request is made.
 type Caller struct {
@@ -80,27 +91,32 @@ type Caller struct {
 type Once struct {
 	// Key is an idempotency key.
 	Key string
-	// IsOptional is true if the node has chosen Key itself, and no client repeats the request. The
-	// request is then executed without the key if the cluster has no room for its response.
+	// IsRequestID is true if Key comes from Request.SetRequestID, or is derived from an item with IsOptional.
+	IsRequestID bool
+	// IsOptional is true if the request is executed without Key when the cluster has no room for its response. That is so for the ID of
+	// a plain check, and for a key that the node has chosen itself. For an item of a batch, it applies to the keys of its groups.
 	IsOptional bool
 	// StoresDenial is true if the cluster must store even a denial that has charged nothing under Key. That is so if
 	// another cluster may charge the request, and for the groups of an item of a batch, whose denial is final.
 	StoresDenial bool
 
-	// Batch and Position identify an item of Edge.Decide. The batch's sequence ID is already scoped
+	// Batch and Position identify an item of a batch. The batch's sequence ID is already scoped
 	// to the caller.
 	Batch    *tkcoordv1.BatchHeader
 	Position uint32
-	// IsRetry is true for an item that may have been executed before.
+	// IsRetry is true for an item, or a request with IsRequestID, that may have been executed before.
 	IsRetry bool
 }
 
 // mayRepeat reports whether an earlier attempt at the request may have been charged. Only the log
 // knows its result then.
 func (o *Once) mayRepeat() bool {
-	hasKeyOfClient := o.Key != "" && !o.IsOptional
-	return o.IsRetry || hasKeyOfClient
+	hasKeyOfCaller := o.Key != "" && !o.IsOptional && !o.IsRequestID
+	return o.IsRetry || hasKeyOfCaller
 }
+
+// isFirstAttempt reports whether the request is known not to have been sent before, or cannot be recognized anyway.
+func (o *Once) isFirstAttempt() bool { return !o.IsRetry && (o.Key == "" || o.IsRequestID) }
 
 // A CreditUse says under which policies a node may pay for a request from credits that it has
 // leased.
@@ -206,9 +222,9 @@ type request struct {
 	// request was known to have a policy of the root when it arrived.
 	isDecidedByParent *atomic.Bool
 	// firstAttempt, if it is not nil, has the outcome of the request's first attempt in this
-	// cluster's log.
+	// cluster's log or, at an edge, at a node.
 	firstAttempt *Item
-	// arrivedAt is when the node began to decide the request. It is zero for the first attempt of an Item.
+	// arrivedAt is when the node began to decide the request.
 	arrivedAt time.Time
 }
 

@@ -109,10 +109,15 @@ func (q *request) subset(g group) *request {
 	if g.isOptional || sub.every(sub.isIncurred) {
 		sub.Queueing = nil
 	}
+	isChosenByNode := q.Once.IsOptional && !q.Once.IsRequestID
 	switch h := q.Once.Batch; {
 	case h != nil:
-		sub.Once = Once{Key: fmt.Sprintf("%x/%d/%x/%d/%s", h.SequenceId, h.Number, h.Nonce, q.Once.Position, g.name), StoresDenial: true}
-	case q.Once.IsOptional && q.Reservation == nil && !sub.some(sub.owesCost): // The node has chosen the key for the incurred costs.
+		key := fmt.Sprintf("%x/%d/%x/%d/%s", h.SequenceId, h.Number, h.Nonce, q.Once.Position, g.name)
+		sub.Once = Once{Key: key, StoresDenial: true}
+		if q.Once.IsOptional {
+			sub.Once.IsRequestID, sub.Once.IsOptional, sub.Once.IsRetry = true, true, true
+		}
+	case isChosenByNode && q.Reservation == nil && !sub.some(sub.owesCost): // Only the incurred costs need that key.
 		sub.Once = Once{}
 	case q.Once.Key != "":
 		sub.Once.Key += "\x00" + g.name

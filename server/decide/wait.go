@@ -201,7 +201,7 @@ func timeBefore(deadline, now time.Time) time.Duration {
 
 // pollLeader waits for the turn of q in this cluster, and for a recall that the turn has begun.
 func (d *Decider) pollLeader(ctx context.Context, q *request) (Result, error) {
-	res, err := q.send(ctx, d.node.AwaitTurn)
+	res, err := d.send(ctx, q, d.node.AwaitTurn)
 	if err == nil && res.Wait != nil {
 		return d.awaitRecallOrRenewal(ctx, q, res)
 	}
@@ -232,6 +232,7 @@ func (q *request) awaitTurn(ctx context.Context, res Result, poll func(context.C
 	if q.Once == (Once{}) { // The call must be repeatable in order to outlast its leader.
 		q.Once = Once{Key: rand.Text(), IsOptional: true}
 	}
+	q.Once.IsRetry = q.Once.IsRetry || q.Once.IsRequestID // Each poll may follow one that was admitted.
 	for res.Turn.IsQueued && time.Now().Before(w.PollEnd) {
 		next, err := poll(ctx, q)
 		mayFailOpen := IsUndecided(err) || errors.Is(err, transport.ErrOverloaded)

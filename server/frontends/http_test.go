@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -60,10 +61,19 @@ func (n webNode) call(ctx context.Context, path string, body object, idempotency
 		return err
 	case res.StatusCode == http.StatusServiceUnavailable:
 		return fmt.Errorf("%w: %s", errUnavailable, text)
-	case res.StatusCode != http.StatusOK:
+	case res.StatusCode != expectedStatus(path, text):
 		return fmt.Errorf("%s: %s", res.Status, text)
 	}
 	return json.Unmarshal(text, result)
+}
+
+// expectedStatus returns the status that a response with the given body must have, unless that body is an error.
+func expectedStatus(path string, body []byte) int {
+	isDenial := bytes.HasPrefix(body, []byte(`{"allowed":false`)) || bytes.HasPrefix(body, []byte(`{"acquired":false`))
+	if isDenial && slices.Contains([]string{"/v1/check", "/v1/reservations", "/v1/permits/acquire"}, path) {
+		return http.StatusTooManyRequests
+	}
+	return http.StatusOK
 }
 
 // UnmarshalText reads the name of a reason, where NONE means that there is none.

@@ -184,9 +184,12 @@ func (g *Guard) AuthorizeCharge(ctx context.Context, method string, r *decide.Re
 	if err := g.CheckCharge(call.Caller, method, &r.Charge); err != nil {
 		return err
 	}
-	if r.Mode == fsm.ModeTest {
-		r.Once.Key = ""
-	} else {
+	switch {
+	case r.Mode == fsm.ModeTest:
+		r.Once = decide.Once{}
+	case r.Once.IsRequestID:
+		r.Once.Key, err = incoming.KeyOfRequestID(ctx, r.Once.Key)
+	default:
 		r.Once.Key, err = incoming.IdempotencyKey(ctx, r.Once.Key)
 	}
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -213,6 +214,19 @@ func (r *HTTPRequest) Charge(
 		return err
 	})
 	return res, err
+}
+
+// RunBatch runs serve with a context that has the caller and the span of the request. The items of a batch are authorized and counted
+// one by one, so RunBatch counts only a refusal of the whole batch, which is the error of serve.
+func (r *HTTPRequest) RunBatch(ctx context.Context, serve func(context.Context) error) error {
+	start := time.Now()
+	ctx, span := r.guard.cfg.Traces.StartHTTP(ctx, tkcoordv1.Edge_Decide_FullMethodName, r.traceparent)
+	err := serve(incoming.NewContext(ctx, incoming.FromContext(r.ctx)))
+	tracing.EndSpan(span, err)
+	if err != nil {
+		r.guard.ObserveCall(tkcoordv1.Edge_Decide_FullMethodName, status.Code(err), time.Since(start))
+	}
+	return err
 }
 
 // runCall runs serve as an authorized call of a method, with the call's metrics and span. serve gets the results of

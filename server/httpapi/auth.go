@@ -209,7 +209,7 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*authResponse,
 			"WWW-Authenticate": {"ApiKey header=" + strconv.Quote(url.PathEscape(rule.header))},
 		}}, nil
 	}
-	v, _, err := check(ctx, Waiting{}, part)
+	_, v, err := check(ctx, new(newCheck([]fsm.Part{part}, Waiting{})))
 	if err != nil {
 		return nil, err
 	}

@@ -158,7 +158,7 @@ func TestChangeOfAnAddressWarns(t *testing.T) {
 			}
 		}
 		// The change applies to the key that it names.
-		c.post("/v1/check", subject+"}").want(200, "allowed=false")
+		c.post("/v1/check", subject+"}").wantDenied("allowed=false")
 		c.with("X-Forwarded-For: 2001:db8::5").get("/v1/auth/api/ip").want(200)
 		if r := c.post("/v1/keys/block", `{"policy": "api", "key": "2001:db8::"}`).want(200); strings.Contains(r.text, "warnings") {
 			t.Errorf("a block of the prefix has a warning: %s", r.text)

@@ -26,12 +26,47 @@ type Part struct {
 	Cost int64 `json:"cost,omitempty" minimum:"1" maximum:"9007199254740991" default:"1" null:"refuse" doc:"The units to charge."`
 }
 
+// A Stack is what a check charges.
+type Stack struct {
+	Part
+	Also   []Part `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are charged, or none."`
+	AnyOf  bool   `json:"any_of,omitempty" doc:"Allow the request if any part has enough units, and charge each part that has."`
+	Strict bool   `json:"strict,omitempty" doc:"If true, no leased credits pay for the check, so it gets the cluster's own count."`
+}
+
+// toRequest returns the request for a check of the stack.
+func (s *Stack) toRequest(waiting Waiting) decide.Request {
+	parts := make([]fsm.Part, 1+len(s.Also))
+	for i := range parts {
+		p := s.partAt(i)
+		parts[i] = p.toPart(p.Cost)
+		parts[i].Alternative = s.AnyOf
+	}
+	r := newCheck(parts, waiting)
+	if s.Strict {
+		r.Credits = decide.NoCredits
+	}
+	return r
+}
+
+func (s *Stack) partAt(i int) *Part {
+	if i == 0 {
+		return &s.Part
+	}
+	return &s.Also[i-1]
+}
+
 // A CheckRequest is the body of a check.
 type CheckRequest struct {
-	Part
-	Also  []Part `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are charged, or none."`
-	AnyOf bool   `json:"any_of,omitempty" doc:"Allow the request if any part has enough units, and charge each part that has."`
+	Stack
 	Waiting
+	Identified
+	FirstAttempt bool `json:"first_attempt,omitempty" doc:"True if request_id was never sent before. The check may then skip the log."`
+}
+
+// Identified has the ID under which a request is retried.
+type Identified struct {
+	RequestID string `json:"request_id,omitempty" maxLength:"64" doc:"A random ID, in place of an Idempotency-Key, which retries repeat."`
 }
 
 // Waiting says how a request waits for its turn.
@@ -60,9 +95,11 @@ func (s *Server) addChecks(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/check", id: "check", tag: "Decisions", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
 		summary: "Charge a cost to a key, or to a stack of limits",
-		description: "A denied request is charged nothing, and also has the status 200. If the cluster cannot decide the request, " +
-			"and the node does not fail open, the status is 503.",
+		description: "A request that is denied or still queued is charged nothing, and has the status 429. If the cluster cannot " +
+			"decide the request, and the node does not fail open, the status is 503.",
+		mayDeny: true,
 	}, s.check)
+	s.addBatchOfChecks(api)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/peek", id: "peek", tag: "Decisions", rpc: tkcoordv1.Charges_Charge_FullMethodName,
 		summary: "Get the decision for a cost of 1 without charging it",
@@ -74,48 +111,63 @@ func (s *Server) addChecks(api *router) {
 	}, s.debit)
 }
 
-func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response[jsonv1.CheckResponse], error) {
+func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*verdict[jsonv1.CheckResponse], error) {
 	b := &in.body
-	parts := append([]Part{b.Part}, b.Also...)
-	v, wait, err := check(ctx, b.Waiting, convertAll(parts, func(p Part) fsm.Part {
-		part := p.toPart(p.Cost)
-		part.Alternative = b.AnyOf
-		return part
-	})...)
+	r := b.toRequest(b.Waiting)
+	if b.RequestID != "" {
+		r.SetRequestID(b.RequestID, b.FirstAttempt)
+	}
+	res, v, err := check(ctx, &r)
 	if err != nil {
 		return nil, err
 	}
-	s.setLimitHeaders(ctx, parts[v.Binding].Policy, v.Decision())
-	var subjects []jsonv1.Subject
-	if len(b.Also) > 0 { // Only the response for a stack names the parts.
-		subjects = convertAll(parts, func(p Part) jsonv1.Subject { return p.Subject })
-	}
-	out := jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))
-	out.Wait = wait
-	return &response[jsonv1.CheckResponse]{out}, nil
+	s.setLimitHeaders(ctx, b.partAt(v.Binding).Policy, v.Decision())
+	out := s.describeCheck(&b.Stack, v, &res)
+	return &verdict[jsonv1.CheckResponse]{Body: out, isAdmitted: out.Allowed}, nil
 }
 
-// check decides a check, which may be paid from the node's credits. If the node's fail mode has
-// answered it, the result has only one part. A check that is neither decided nor admitted fails.
-func check(ctx context.Context, waiting Waiting, parts ...fsm.Part) (strategy.StackDecision, *jsonv1.WaitStatus, error) {
-	r := &decide.Request{
+// newCheck returns the request for a check, which may be paid from the node's credits, and which the node's fail mode may answer.
+func newCheck(parts []fsm.Part, waiting Waiting) decide.Request {
+	if len(parts) == 1 {
+		parts[0].Alternative = false
+	}
+	return decide.Request{
 		Charge: fsm.Charge{Parts: parts}, Waiting: waiting.toOptions(), Credits: decide.EarnedCredits, FailMode: decide.UseFailMode,
 	}
-	if len(parts) == 1 {
-		r.Parts[0].Alternative = false
-	}
+}
+
+// check decides a request from newCheck, and also returns the result of verdictOf.
+func check(ctx context.Context, r *decide.Request) (decide.Result, strategy.StackDecision, error) {
 	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, configIn(ctx).Backend.Decide, r)
 	if err != nil {
-		return strategy.StackDecision{}, nil, err
+		return res, strategy.StackDecision{}, err
 	}
+	v, err := verdictOf(r, &res)
+	return res, v, err
+}
+
+// verdictOf joins the decisions of a check. If the node's fail mode has answered the check, the result has only one part. A check that
+// is neither decided nor admitted fails.
+func verdictOf(r *decide.Request, res *decide.Result) (strategy.StackDecision, error) {
 	v := r.Join(res.Decisions)
 	if d := v.Decision(); !d.Allowed && d.Reason.Undecided() {
-		return strategy.StackDecision{}, nil, cmp.Or(res.Failure, error(undecided(d.Reason)))
+		return strategy.StackDecision{}, cmp.Or(res.Failure, error(undecided(d.Reason)))
 	}
 	if res.IsUndecided {
 		v = strategy.StackDecision{Parts: []strategy.Decision{v.Decision()}}
 	}
-	return v, jsonv1.WaitStatusOf(res.WaitStatus), nil
+	return v, nil
+}
+
+// describeCheck returns the response to a check of a stack that has the result res and the verdict v.
+func (s *Server) describeCheck(stack *Stack, v strategy.StackDecision, res *decide.Result) jsonv1.CheckResponse {
+	var subjects []jsonv1.Subject
+	if len(stack.Also) > 0 { // Only the response for a stack names the parts.
+		subjects = append([]jsonv1.Subject{stack.Subject}, convertAll(stack.Also, func(p Part) jsonv1.Subject { return p.Subject })...)
+	}
+	out := jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))
+	out.Wait = jsonv1.WaitStatusOf(res.WaitStatus)
+	return out
 }
 
 func (s *Server) peek(ctx context.Context, in *request[PlanSubject]) (*response[jsonv1.Decision], error) {

@@ -23,21 +23,21 @@ func TestDecisions(t *testing.T) {
 		must(throttlekitv1.NewRateLimiterClient(c.cluster.Conn()).Check(c.ctx, &throttlekitv1.CheckRequest{Policy: "api", Key: "ann"}))
 		c.wantRemaining("ann", 8)
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "cost": 8}`).want(200, "allowed=true", "remaining=0")
-		denied := c.post("/v1/check", checkAnn).want(200, "allowed=false", "remaining=0", `reason="LIMIT"`)
-		denied.want(200, "reset_at_ms="+strconv.FormatInt(time.Now().Truncate(time.Hour).Add(time.Hour).UnixMilli(), 10))
+		denied := c.post("/v1/check", checkAnn).wantDenied("allowed=false", "remaining=0", `reason="LIMIT"`)
+		denied.wantDenied("reset_at_ms=" + strconv.FormatInt(time.Now().Truncate(time.Hour).Add(time.Hour).UnixMilli(), 10))
 		for _, field := range []string{"retry_after_ms", "reset_after_ms"} {
 			if ms := must(strconv.Atoi(denied.field(field))); ms < 3_500_000 || ms > 3_600_000 {
 				t.Errorf("%s is %d, want the rest of the hour", field, ms)
 			}
 		}
-		c.post("/v1/check", `{"policy": "api", "key": "bob", "cost": 11}`).want(200, `reason="TOO_LARGE"`, "retry_after_ms=0")
+		c.post("/v1/check", `{"policy": "api", "key": "bob", "cost": 11}`).wantDenied(`reason="TOO_LARGE"`, "retry_after_ms=0")
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", "limit=20", "remaining=9")
 		c.post("/v1/peek", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", "remaining=9")
 		c.post("/v1/check", `{"policy": "api", "key": ""}`).want(200, "remaining=9")
 
 		const stack = `{"policy": "api", "key": "eve", "also": [{"policy": "smooth", "key": "all", "cost": 2}]}`
 		c.post("/v1/check", stack).want(200, "allowed=true", "parts.0.remaining=9", `parts.1.key="all"`, "parts.1.remaining=0")
-		c.post("/v1/check", stack).want(200, "allowed=false", `binding_policy="smooth"`, "parts.1.allowed=false")
+		c.post("/v1/check", stack).wantDenied("allowed=false", `binding_policy="smooth"`, "parts.1.allowed=false")
 		c.wantRemaining("eve", 9)
 
 		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "cost": 70}`).want(200, "allowed=true", "remaining=30")
@@ -190,8 +190,8 @@ func TestDenialBecauseOfOtherKeysSaysWhatHelps(t *testing.T) {
 	run(t, func(c client) {
 		c.cluster.ApplyPolicies("version: 2\npolicies: {few: {limit: 1, period: 1h, maxKeys: 1, onMaxKeys: deny}}")
 		c.post("/v1/check", `{"policy": "few", "key": "ann"}`).want(200, "allowed=true")
-		c.post("/v1/check", `{"policy": "few", "key": "ann"}`).want(200, `reason="LIMIT"`, "advice=")
-		advice := c.post("/v1/check", `{"policy": "few", "key": "bob"}`).want(200, `reason="TOO_MANY_KEYS"`).field("advice")
+		c.post("/v1/check", `{"policy": "few", "key": "ann"}`).wantDenied(`reason="LIMIT"`, "advice=")
+		advice := c.post("/v1/check", `{"policy": "few", "key": "bob"}`).wantDenied(`reason="TOO_MANY_KEYS"`).field("advice")
 		if !strings.Contains(advice, "memory") || !strings.Contains(advice, "maxKeys") {
 			t.Errorf("the advice is %s", advice)
 		}
@@ -204,9 +204,10 @@ func TestDenialNamesItsWindow(t *testing.T) {
 		c.post("/v1/check", checkAnn).wantHeader("RateLimit-Policy", `"api";q=10;w=3600`).wantHeader("RateLimit-Remaining", "9")
 		c.post("/v1/check", `{"policy": "double", "key": "ann", "cost": 2}`).want(200, "allowed=true", "window=")
 		const want = `"double@minute";q=2;w=60`
-		for _, path := range []string{"/v1/check", "/v1/check", "/v1/peek", "/v1/reservations"} { // The second denial is cached.
-			c.post(path, alone).want(200, `window="minute"`).wantHeader("RateLimit-Policy", want)
+		for _, path := range []string{"/v1/check", "/v1/check", "/v1/reservations"} { // The second denial is cached.
+			c.post(path, alone).wantDenied(`window="minute"`).wantHeader("RateLimit-Policy", want)
 		}
+		c.post("/v1/peek", alone).want(200, "allowed=false", `window="minute"`).wantHeader("RateLimit-Policy", want)
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "also": [`+alone+`]}`).wantHeader("RateLimit-Policy", want)
 		c.with("X-Forwarded-For: 192.0.2.1").get("/v1/auth/double/key=ann").wantHeader("RateLimit-Policy", want)
 
@@ -263,4 +264,31 @@ func TestFailingOpenHidesNoMisspelledPlan(t *testing.T) {
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", `reason="UNAVAILABLE"`)
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "por"}`).want(422, `reason="UNKNOWN_PLAN"`)
 	}, testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen }))
+}
+
+func TestInvalidBatches(t *testing.T) {
+	run(t, func(c client) {
+		const header = `{"sequence": "000102030405060708090a0b0c0d0e0f", "number": 3, "nonce": 1`
+		const checks = `, "checks": [` + checkAnn + `, ` + checkAnn + `]}`
+		for body, status := range map[string]int{
+			header + `}`:                                                    422,
+			header + `, "checks": {}}`:                                      422,
+			header + `, "checks": [`:                                        400,
+			header + `, "checks": []` + checks:                              400,
+			header + `, "typo": 1` + checks:                                 422,
+			header + `, "epochs": ["x"]` + checks:                           422,
+			header + `, "unacknowledged": [3]` + checks:                     422,
+			header + `, "unacknowledged": [-1]` + checks:                    422,
+			header + `, "positions": [1]` + checks:                          422,
+			header + `, "positions": [1, 1]` + checks:                       422,
+			header + `, "positions": [0, 4294967297]` + checks:              422,
+			header + `, "checks": [` + strings.Repeat("{},", 1024) + `{}]}`: 422,
+			`{"sequence": "0001", "number": 3, "nonce": 1` + checks:         422,
+		} {
+			c.post("/v1/checks", body).want(status)
+		}
+		c.with("Idempotency-Key: a").post("/v1/checks", header+checks).want(422)
+		c.post("/v1/checks", header+`, "checks": []}`).want(200, "results=[]").wantHeader("Content-Type", "application/x-ndjson")
+		c.wantRemaining("ann", 10)
+	})
 }

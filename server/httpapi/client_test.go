@@ -116,7 +116,7 @@ func (r reply) field(path string) string {
 }
 
 // want checks the status, and fields in the form "path=JSON". A response with any status but 200 must be a
-// problem.
+// problem; see wantDenied.
 func (r reply) want(status int, fields ...string) reply {
 	r.t.Helper()
 	if r.status != status {
@@ -127,6 +127,21 @@ func (r reply) want(status int, fields ...string) reply {
 		r.wantHeader("Content-Type", "application/problem+json")
 		fields = append(fields, fmt.Sprint("status=", status), `type="about:blank"`)
 	}
+	return r.wantFields(fields...)
+}
+
+// wantDenied is like want for a check, a reservation or a permit that is denied.
+func (r reply) wantDenied(fields ...string) reply {
+	r.t.Helper()
+	if r.status != http.StatusTooManyRequests || r.field("allowed")+r.field("acquired") != "false" {
+		r.t.Errorf("%s: status %d, want a denial with 429: %.600s", r.request, r.status, r.text)
+		return r
+	}
+	return r.wantHeader("Content-Type", "application/json").wantFields(fields...)
+}
+
+func (r reply) wantFields(fields ...string) reply {
+	r.t.Helper()
 	for _, f := range fields {
 		if path, want, _ := strings.Cut(f, "="); r.field(path) != want {
 			r.t.Errorf("%s: %s is %s, want %s: %.600s", r.request, path, r.field(path), want, r.text)

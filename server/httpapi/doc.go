@@ -20,8 +20,8 @@
 //  2. guard.go and browser.go decide which requests reach an operation. params.go decodes their
 //     parameters, and json.go and bind.go their bodies, for which scan.go has a shortcut.
 //  3. problem.go converts errors, headers.go has the RateLimit headers, and document.go the OpenAPI document.
-//  4. check.go, reservations.go, permits.go, keys.go, policies.go, status.go, health.go and auth.go
-//     have the operations.
+//  4. check.go, checks.go, reservations.go, permits.go, keys.go, policies.go, status.go, health.go and
+//     auth.go have the operations.
 //
 // This package is not a stable API.
 package httpapi

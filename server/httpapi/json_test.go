@@ -117,8 +117,9 @@ func checkNulls(f *testing.F, registry huma.Registry, ref *huma.Schema) {
 		if got := isAccepted(nil); got != (isOptional && !isAmount) {
 			f.Errorf("%v accepts null for %s: %t", typ, name, got)
 		}
-		if field.Type == huma.TypeArray && isAccepted([]any{}) != isOptional {
-			f.Errorf("%v accepts an empty list for %s: %t", typ, name, !isOptional)
+		mayBeEmpty := isOptional || name == "checks" // All checks of a batch may have been canceled.
+		if field.Type == huma.TypeArray && isAccepted([]any{}) != mayBeEmpty {
+			f.Errorf("%v accepts an empty list for %s: %t", typ, name, !mayBeEmpty)
 		}
 	}
 }
@@ -130,6 +131,8 @@ func valueWithAllFields(registry huma.Registry, s *huma.Schema) any {
 		return valueWithAllFields(registry, registry.SchemaFromRef(s.Ref))
 	case len(s.Enum) > 0:
 		return s.Enum[0]
+	case s.Maximum != nil && *s.Maximum == 0:
+		return 0
 	case s.Minimum != nil:
 		return max(1, *s.Minimum)
 	case s.Type == huma.TypeArray:

@@ -55,7 +55,7 @@ func TestKeys(t *testing.T) {
 		ann("unset", `, "only": ["limit"]`).want(200, "status.limit=20", `status.record={"plan":"pro","note":"T-1"}`)
 
 		ann("block", ``).want(200, "status.record.blocked=true")
-		c.post("/v1/check", checkAnn).want(200, "allowed=false", `reason="BLOCKED"`, "retry_after_ms=0")
+		c.post("/v1/check", checkAnn).wantDenied("allowed=false", `reason="BLOCKED"`, "retry_after_ms=0")
 		ann("unblock", ``).want(200, "status.allowed=true", `status.plan="pro"`)
 		ann("block", `, "for_ms": 5000`).want(200, "status.allowed=false")
 		time.Sleep(6 * time.Second)

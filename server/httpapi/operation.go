@@ -35,6 +35,10 @@ type operation struct {
 	fileBody bool
 	// forwardAuth is true if the headers and the query come from the end user of a proxy.
 	forwardAuth bool
+	// mayDeny is true if the output is a verdict.
+	mayDeny bool
+	// responseType is the media type of the response if that is not application/json.
+	responseType string
 
 	// register sets the fields below.
 	parameters []parameter
@@ -69,6 +73,20 @@ func (r *response[T]) write(w http.ResponseWriter) {
 	writeJSON(w, &r.Body)
 }
 
+// A verdict is a response whose status says whether the request may proceed, so that code which looks only at the status is right.
+type verdict[T any] struct {
+	Body       T
+	isAdmitted bool
+}
+
+func (v *verdict[T]) write(w http.ResponseWriter) {
+	w.Header()["Content-Type"] = jsonType
+	if !v.isAdmitted {
+		w.WriteHeader(http.StatusTooManyRequests)
+	}
+	writeJSON(w, &v.Body)
+}
+
 func writeJSON(w http.ResponseWriter, body any) {
 	encoder := json.NewEncoder(w)
 	encoder.SetEscapeHTML(false)
@@ -85,6 +103,23 @@ type jsonInput interface {
 }
 
 func (r *request[T]) target() reflect.Value { return reflect.ValueOf(&r.body).Elem() }
+
+// A dividedInput is a jsonInput that decodes a part of its body itself.
+type dividedInput interface {
+	// divideBody keeps that part, and returns the body without it.
+	divideBody(body []byte) (rest []byte, _ *Problem)
+}
+
+// decodeBody stores the body of a request in the input in, which must be a jsonInput.
+func decodeBody(decoder *bodyDecoder, body []byte, in any) (p *Problem) {
+	if divided, ok := in.(dividedInput); ok {
+		body, p = divided.divideBody(body)
+	}
+	if p != nil {
+		return p
+	}
+	return decoder.decode(body, in.(jsonInput).target())
+}
 
 // A change is a request that honors an idempotency key. Server.guard passes the header on,
 // so the field only documents and validates the header.
@@ -108,9 +143,9 @@ func newAPI() huma.API {
 			OpenAPI: "3.1.0",
 			Info: &huma.Info{
 				Title: "tkcoord", Version: "1",
-				Description: "Rate limits, quotas and locks that hold across a fleet. Any node serves any request. A denial is a " +
-					"response with the status 200. Times are Unix milliseconds on the cluster clock. In a request, null and an empty " +
-					"list are the same as an absent optional field, but the amounts cost, permits and for_ms must not be null.",
+				Description: "Rate limits, quotas and locks that hold across a fleet. Any node serves any request. A denied check, " +
+					"reservation or permit has the status 429. Times are Unix milliseconds on the cluster clock. In a request, null " +
+					"and an empty list are the same as an absent optional field, but the amounts cost, permits and for_ms must not be null.",
 			},
 			// The document has no scheme of the type mutualTLS, because openapi-generator reports it as an error.
 			Components: &huma.Components{SecuritySchemes: map[string]*huma.SecurityScheme{"token": {
@@ -137,6 +172,7 @@ func register[I, O any, P outputPointer[O]](api *router, op operation, handler f
 	item := api.OpenAPI().Paths[op.path]
 	described := map[string]*huma.Operation{http.MethodGet: item.Get, http.MethodPost: item.Post, http.MethodDelete: item.Delete}[op.method]
 	op.parameters = parametersOf(reflect.TypeFor[I](), described.Parameters)
+	op.describeResponses(described.Responses)
 
 	var decoder *bodyDecoder
 	if in, ok := any(new(I)).(jsonInput); ok {
@@ -149,7 +185,7 @@ func register[I, O any, P outputPointer[O]](api *router, op operation, handler f
 		in := new(I)
 		p := op.bindParameters(g.request, in)
 		if p == nil && decoder != nil {
-			p = decoder.decode(g.body, any(in).(jsonInput).target())
+			p = decodeBody(decoder, g.body, in)
 		}
 		if p != nil {
 			return p
@@ -161,6 +197,22 @@ func register[I, O any, P outputPointer[O]](api *router, op operation, handler f
 		return out
 	}
 	api.mux.HandleFunc(op.method+" "+op.path, func(w http.ResponseWriter, r *http.Request) { api.server.guard(w, r, &op) })
+}
+
+// describeResponses adds what huma cannot derive from the type of the output to the responses of op.
+func (op *operation) describeResponses(responses map[string]*huma.Response) {
+	const plainType = "application/json"
+	success := responses["200"]
+	if op.mayDeny {
+		responses["429"] = &huma.Response{
+			Description: "The request is denied or still queued, and the body is the same as with 200. If the cluster is overloaded or " +
+				"the caller has reached a bound, the body is an error with the reason OVERLOADED or EXHAUSTED instead.",
+			Content: map[string]*huma.MediaType{plainType: success.Content[plainType], problemType: responses["default"].Content[problemType]},
+		}
+	}
+	if op.responseType != "" {
+		success.Content = map[string]*huma.MediaType{op.responseType: success.Content[plainType]}
+	}
 }
 
 // A guarded is a request that has passed Server.guard.

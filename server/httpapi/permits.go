@@ -81,7 +81,8 @@ func (s *Server) addPermits(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/permits/acquire", id: "acquire-permits", tag: tag, rpc: acquire,
 		summary:     "Acquire permits or a lock",
-		description: "Callers are served first come, first served. A request that gets no permits also has the status 200.",
+		description: "Callers are served first come, first served. A request that gets no permits has the status 429.",
+		mayDeny:     true,
 	}, s.acquire)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/permits/renew", id: "renew-permits", tag: tag, rpc: acquire,
@@ -98,7 +99,7 @@ func (s *Server) addPermits(api *router) {
 	}, withdraw)
 }
 
-func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*response[Permit], error) {
+func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*verdict[Permit], error) {
 	idempotencyKey, err := requestIn(ctx).IdempotencyKey()
 	if err != nil {
 		return nil, err
@@ -120,7 +121,7 @@ func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*resp
 	if err != nil {
 		return nil, err
 	}
-	return &response[Permit]{permit}, nil
+	return &verdict[Permit]{Body: permit, isAdmitted: permit.Acquired}, nil
 }
 
 // newTicket returns a random ticket, or the same ticket for all requests with one idempotency key.

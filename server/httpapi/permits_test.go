@@ -46,10 +46,10 @@ func TestLocks(t *testing.T) {
 		if ttl := number(first, "ttl_ms"); ttl < 9900 || ttl > 9990 {
 			t.Errorf("ttl_ms is %d, want 10 s less the margin for clock drift", ttl)
 		}
-		c.acquire(tryLock).want(200, "acquired=false", `holder="job"`, "id=")
+		c.acquire(tryLock).wantDenied("acquired=false", `holder="job"`, "id=")
 
 		// Requests that time out or disconnect leave the queue.
-		c.acquire(`{"policy": "deploy", "wait_ms": 2000}`).want(200, "acquired=false")
+		c.acquire(`{"policy": "deploy", "wait_ms": 2000}`).wantDenied("acquired=false")
 		impatient := c
 		var cancel context.CancelFunc
 		impatient.ctx, cancel = context.WithTimeout(c.ctx, time.Second)
@@ -89,13 +89,13 @@ func TestLocks(t *testing.T) {
 		}
 		time.Sleep(20 * time.Second)
 		c.renew(third).want(200, "acquired=false")
-		retry.acquire(waitLock).want(200, "acquired=false")
-		c.acquire(tryLock).want(200, "acquired=false")
+		retry.acquire(waitLock).wantDenied("acquired=false")
+		c.acquire(tryLock).wantDenied("acquired=false")
 		time.Sleep(11 * time.Second)
 		c.acquire(tryLock).want(200, "acquired=true")
 
 		c.post("/v1/keys/block", `{"policy": "jobs", "key": "ann"}`).want(200)
-		c.acquire(`{"policy": "jobs", "key": "ann", "wait_ms": 60000}`).want(200, "acquired=false", `reason="BLOCKED"`)
+		c.acquire(`{"policy": "jobs", "key": "ann", "wait_ms": 60000}`).wantDenied("acquired=false", `reason="BLOCKED"`)
 		c.renew(c.acquire(`{"policy": "jobs", "key": "`+strings.Repeat("long", 100)+`"}`)).want(200, "acquired=true")
 
 		c.acquire(`{"policy": "deploy", "permits": 2}`).want(422)
@@ -125,12 +125,12 @@ func TestWithdrawnAcquisition(t *testing.T) {
 	const waiting = `{"policy": "deploy", "wait_ms": 100}`
 	run(t, func(c client) {
 		held := c.with("Idempotency-Key: holder").acquire(waiting).want(200, `reason="NONE"`)
-		c.with("Idempotency-Key: waiter").acquire(waiting).want(200, `reason="LIMIT"`)
+		c.with("Idempotency-Key: waiter").acquire(waiting).wantDenied(`reason="LIMIT"`)
 		for _, key := range []string{"waiter", "holder", "delayed"} {
 			c.post("/v1/permits/withdraw", `{"policy": "deploy", "idempotency_key": "`+key+`"}`).want(200)
 		}
 		c.post("/v1/permits/renew", `{"id": `+held.field("id")+`}`).want(200, `reason="EXPIRED"`)
-		c.with("Idempotency-Key: delayed").acquire(waiting).want(200, "acquired=false")
+		c.with("Idempotency-Key: delayed").acquire(waiting).wantDenied("acquired=false")
 		c.acquire(`{"policy": "deploy"}`).want(200, "acquired=true")
 	})
 }

@@ -27,6 +27,7 @@ type ReserveRequest struct {
 	TTLMs int64          `json:"ttl_ms,omitempty" minimum:"1" maximum:"3600000" default:"600000" doc:"When the estimates are charged."`
 	AnyOf bool           `json:"any_of,omitempty" doc:"It must be false, because a reservation needs all of its parts."`
 	Waiting
+	Identified
 
 	PermitTTLMs int64 `json:"permit_ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long its permits last."`
 }
@@ -78,8 +79,9 @@ func (s *Server) addReservations(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations", id: "reserve", tag: tag, rpc: tkcoordv1.Charges_Charge_FullMethodName,
 		summary: "Set the estimated cost of a request aside",
-		description: "A denied request reserves nothing, and also has the status 200. An unsettled reservation is charged when it " +
-			"expires. A part under a concurrency limit takes as many permits as its cost says, and never waits for them.",
+		description: "A request that is denied or still queued reserves nothing, and has the status 429. An unsettled reservation is " +
+			"charged when it expires. A part under a concurrency limit takes as many permits as its cost says, and never waits for them.",
+		mayDeny: true,
 	}, s.reserve)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations/{id}/renew", id: "renew-reservation-permits", tag: tag,
@@ -105,7 +107,7 @@ func (s *Server) addReservations(api *router) {
 	}, cancelReservation)
 }
 
-func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*response[jsonv1.ReserveResponse], error) {
+func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*verdict[jsonv1.ReserveResponse], error) {
 	b := &in.body
 	if b.AnyOf {
 		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
@@ -119,6 +121,9 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 			return part
 		}),
 	}}
+	if b.RequestID != "" {
+		r.SetRequestID(b.RequestID, false)
+	}
 	res, err := requestIn(ctx).Charge(ctx, tkcoordv1.Charges_Charge_FullMethodName, s.cfg.Backend.Decide, r)
 	if err != nil {
 		return nil, err
@@ -132,7 +137,7 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 		out.PermitTTLMs, out.PermitsInShadow = int64(made.PermitTTL), made.PermitsInShadow
 	}
 	out.Wait = jsonv1.WaitStatusOf(res.WaitStatus)
-	return &response[jsonv1.ReserveResponse]{out}, nil
+	return &verdict[jsonv1.ReserveResponse]{Body: out, isAdmitted: out.Allowed}, nil
 }
 
 func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement], error) {

@@ -1,7 +1,6 @@
 package httpapi_test
 
 import (
-	"fmt"
 	"strconv"
 	"strings"
 	"testing"
@@ -26,8 +25,8 @@ func TestReservationWithPermits(t *testing.T) {
 		renew := strings.Replace(settle, "/settle", "/renew", 1)
 		c.post(renew, `{}`).want(200, "acquired=true")
 		time.Sleep(5 * time.Second)
-		c.post("/v1/reservations", call).want(200, "allowed=false", `reason="LIMIT"`)
-		c.post("/v1/permits/acquire", `{"policy": "deploy"}`).want(200, "acquired=false")
+		c.post("/v1/reservations", call).wantDenied("allowed=false", `reason="LIMIT"`)
+		c.post("/v1/permits/acquire", `{"policy": "deploy"}`).wantDenied("acquired=false")
 		c.post(renew, `{"ttl_ms": 30001}`).want(422)
 		c.post("/v1/reservations/%FF/renew", `{}`).want(404, `reason="UNKNOWN_RESERVATION"`)
 		c.post("/v1/reservations/cancel", `{"id": `+made.field("id")+`}`).want(200)
@@ -46,7 +45,7 @@ func TestReservations(t *testing.T) {
 		if again := retry.post(reserve, ann).settlePath(); again != settle {
 			c.t.Errorf("a retry got %s, want %s", again, settle)
 		}
-		c.post(reserve, ann).want(200, "allowed=false", `reason="RESERVED"`)
+		c.post(reserve, ann).wantDenied("allowed=false", `reason="RESERVED"`)
 		for _, body := range []string{`{}`, `{"cost": -1}`, `{"costs": [-1]}`, `{"costs": [1, 2]}`, `{"cost": 1, "costs": [1]}`} {
 			c.post(settle, body).want(422)
 		}
@@ -68,7 +67,7 @@ func TestReservations(t *testing.T) {
 		settle = c.post(reserve, stack).settlePath()
 		time.Sleep(2 * time.Second)
 		c.post(settle, `{"cost": 25}`).want(200, "late=true", "costs=[1,25]")
-		c.post(reserve, stack).want(200, "allowed=false", `binding_policy="tokens"`, `reason="LIMIT"`)
+		c.post(reserve, stack).wantDenied("allowed=false", `binding_policy="tokens"`, `reason="LIMIT"`)
 		c.wantRemaining("bob", 7)
 
 		settle = c.post(reserve, ann).settlePath()
@@ -90,7 +89,11 @@ func TestReservationWaitsForItsTurn(t *testing.T) {
 		const paced = `{"policy": "paced", "key": "k", "final": true`
 		for i, rest := range []string{`}`, `}`, `, "wait_ms": 0}`} {
 			begin := time.Now()
-			c.post("/v1/reservations", paced+rest).want(200, fmt.Sprint("allowed=", i < 2))
+			if r := c.post("/v1/reservations", paced+rest); i < 2 {
+				r.want(200, "allowed=true")
+			} else {
+				r.wantDenied()
+			}
 			if waited := time.Since(begin); (waited > 900*time.Millisecond) != (i == 1) {
 				c.t.Errorf("request %d waited for %v", i, waited)
 			}

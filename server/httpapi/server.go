@@ -22,6 +22,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/batch"
 	"github.com/tkcoord/tkcoord/server/console"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/guard"
@@ -48,9 +49,10 @@ type Backend interface {
 
 // Config configures a Server. All fields are required unless their comments say otherwise.
 type Config struct {
-	// Guard authorizes and admits the requests, and Backend decides their charges.
+	// Guard authorizes and admits the requests, Backend decides their charges, and Batches serves their batches.
 	Guard   *guard.Guard
 	Backend Backend
+	Batches *batch.Server
 	// Services executes all other calls at a node. An edge process has PassOn instead, which sends req to the cluster as a call of
 	// its gRPC method, and stores the response in res. Its error is a status error.
 	Services *service.Services

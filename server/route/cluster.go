@@ -22,7 +22,7 @@ func (r *Router) Execute(ctx context.Context, req *decide.Request) (decide.Resul
 	return c.result(r.explainUnknownPolicy(r.dispatchUntilDecided(ctx, &c.Call)))
 }
 
-// ExecuteOnce implements decide.Node.
+// ExecuteOnce implements decide.Cluster.
 func (r *Router) ExecuteOnce(ctx context.Context, items []*decide.Item) {
 	charges, calls := make([]*ChargeCall, len(items)), make([]*Call, len(items))
 	for i, x := range items {

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
@@ -27,6 +28,12 @@ func (s *Charges) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tk
 	}
 	r := &decide.Request{Charge: charge, Once: decide.Once{Key: req.IdempotencyKey}, Waiting: waitOptionsOf(req)}
 	r.CallerMayFailOpen = req.MayFailOpen
+	if req.RequestId != "" && req.IdempotencyKey != "" {
+		return nil, rpcerr.Public(incoming.ErrTwoIdentifiers, s.log)
+	}
+	if req.RequestId != "" {
+		r.SetRequestID(req.RequestId, req.FirstAttempt)
+	}
 	if !req.Strict {
 		r.Credits = decide.EarnedCredits
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/server/batch"
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/internal/rpclimit"
@@ -61,6 +62,7 @@ type backend struct {
 	guard    *guard.Guard
 	services *service.Services
 	router   *route.Router
+	batches  *batch.Server
 	hub      *monitor.Hub
 	recorder *monitor.Recorder
 	traces   *tracing.Tracer
@@ -82,6 +84,7 @@ func NewServer(cfg Config) *Server {
 	b := &backend{
 		node: cfg.Node, catalog: cfg.Catalog, guard: cfg.Guard, services: cfg.Services, router: cfg.Router,
 		hub: cfg.Hub, recorder: cfg.Recorder, traces: cfg.Traces, log: cfg.Log, drain: make(chan struct{}),
+		batches: &batch.Server{Guard: cfg.Guard, Decider: cfg.Services.Decider(), Traces: cfg.Traces, Log: cfg.Log},
 	}
 	s := &Server{backend: b, listener: cfg.Listener, health: health.NewServer()}
 	s.grpc = s.guard.NewGRPCServer(append(slices.Concat(s.traces.ServerOptions(), rpclimit.ServerOptions(wire.MaxMessage)),

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge/embedded"
 	"github.com/tkcoord/tkcoord/server/admission"
 )
@@ -28,10 +29,12 @@ const (
 	maxRetryJitter = 50 * time.Millisecond
 )
 
-// A call is one unary gRPC call to the cluster.
+// A call is one gRPC call to the cluster.
 type call struct {
 	method   string
 	req, res proto.Message
+	// stream, if it is not nil, makes each attempt in place of a unary call of method. It must pass the option to gRPC.
+	stream func(context.Context, *grpc.ClientConn, grpc.CallOption) error
 	// isRepeatable is true if the call takes effect only once, however often it is sent.
 	isRepeatable bool
 	// hold is for how long a node may hold the call while its request waits for a turn.
@@ -94,7 +97,7 @@ func (c *Cluster) attempt(ctx context.Context, x *call) (isUnknown bool, err err
 	defer cancel()
 	var node peer.Peer // gRPC fills it in once it has a connection for the call.
 	closed := c.link.Call(x.hold > 0, func(conn *grpc.ClientConn) error {
-		err = conn.Invoke(ctx, x.method, x.req, x.res, grpc.Peer(&node))
+		err = x.send(ctx, conn, grpc.Peer(&node))
 		// A request that has run out of its caller's time says nothing against the node.
 		if isCallersDeadline && (status.Code(err) == codes.DeadlineExceeded || reason.Of(err) == reason.OutcomeUnknown) {
 			return nil
@@ -105,4 +108,17 @@ func (c *Cluster) attempt(ctx context.Context, x *call) (isUnknown bool, err err
 		return false, closed
 	}
 	return node.Addr != nil && reason.IsOutcomeUnknown(reason.Of(err)), err
+}
+
+// send makes one attempt on conn.
+func (x *call) send(ctx context.Context, conn *grpc.ClientConn, option grpc.CallOption) error {
+	if x.stream != nil {
+		return x.stream(ctx, conn, option)
+	}
+	err := conn.Invoke(ctx, x.method, x.req, x.res, option)
+	if charge, ok := x.req.(*tkcoordv1.ChargeRequest); ok && charge.FirstAttempt && err != nil {
+		retry := proto.CloneOf(charge) // gRPC does not allow a change of a message that was sent.
+		x.req, retry.FirstAttempt = retry, false
+	}
+	return err
 }

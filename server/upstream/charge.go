@@ -31,8 +31,7 @@ func (c *Cluster) Execute(ctx context.Context, r *decide.Request) (decide.Result
 	if slices.ContainsFunc(r.Parts, func(p fsm.Part) bool { return p.Limit != 0 || p.Requested.Limit != 0 || p.ReservingRule != 0 }) {
 		return decide.Result{}, errNamesLimit
 	}
-	req, sentAt := wire.ChargeToProto(&r.Charge), time.Now()
-	req.MayFailOpen = r.MayFailOpen(c.cfg.SDK.Fail == edge.FailOpen)
+	req, sentAt := c.convertCharge(r), time.Now()
 	send := c.sendAlone
 	if c.fitsBatch(r) && proto.Size(req) <= maxItemBytes {
 		send = c.sendInBatch
@@ -41,6 +40,18 @@ func (c *Cluster) Execute(ctx context.Context, r *decide.Request) (decide.Result
 	if err != nil {
 		return decide.Result{}, err
 	}
+	return c.convertAnswer(r, answer, sentAt)
+}
+
+// convertCharge returns the message for the charge of r.
+func (c *Cluster) convertCharge(r *decide.Request) *tkcoordv1.ChargeRequest {
+	req := wire.ChargeToProto(&r.Charge)
+	req.MayFailOpen = r.MayFailOpen(c.cfg.SDK.Fail == edge.FailOpen)
+	return req
+}
+
+// convertAnswer returns the result of r, which was first sent at sentAt, and lets the SDK take note of it.
+func (c *Cluster) convertAnswer(r *decide.Request, answer *tkcoordv1.BatchResult, sentAt time.Time) (_ decide.Result, err error) {
 	res := decide.Result{
 		Index: answer.Index, Clock: clock.Millis(answer.Response.GetClockMs()), WaitStatus: answer.Response.GetWait(),
 		CacheAge: time.Duration(answer.CacheAgeMs) * time.Millisecond, NoCache: answer.NoCache,
@@ -89,7 +100,11 @@ func (c *Cluster) sendAlone(ctx context.Context, r *decide.Request, req *tkcoord
 	if r.Once.Key != "" {
 		// At a node, the keys of different methods never match. The key of a part of a request is also too long to be sent.
 		key := incoming.Hash(r.Caller.Method, r.Once.Key)
-		req.IdempotencyKey = base64.RawURLEncoding.EncodeToString(key[:])
+		if text := base64.RawURLEncoding.EncodeToString(key[:]); r.Once.IsRequestID {
+			req.RequestId, req.FirstAttempt = text, !r.Once.IsRetry
+		} else {
+			req.IdempotencyKey = text
+		}
 	}
 	res := new(tkcoordv1.ChargeResponse)
 	x := &call{

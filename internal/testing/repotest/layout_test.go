@@ -85,16 +85,17 @@ var mayImport = map[string]string{
 		"internal/fairqueue",
 
 	// The front ends. See also TestRequestPath.
-	"server/rpc": domainAndAPI + " " + callBasics + " server/guard server/service server/route server/monitor " +
+	"server/rpc": domainAndAPI + " " + callBasics + " server/batch server/guard server/service server/route server/monitor " +
 		"transport/callstream internal/security/pki server/internal/rpclimit",
 	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard " +
-		"server/service internal/security/preauth",
+		"server/batch server/service internal/security/preauth",
 	"server/console": domainAndAPI + " internal/security/access server/guard server/service server/internal " +
 		"server/monitor internal/health internal/capacity",
 	"server/envoy": domain + " internal/security/access api/envoyv1 edge fsm server/admission server/decide " +
 		"api/reason fsm/wire internal/linger server/internal/rpclimit",
 
 	// The steps that all front ends share.
+	"server/batch": domainAndAPI + " " + callBasics + " server/guard server/route",
 	"server/guard": domainAndAPI + " " + callBasics + " internal/capacity internal/security/handshake " +
 		"internal/deadline internal/security/pki internal/security/preauth server/internal/rpclimit",
 	"server/service": domainAndAPI + " " + callBasics + " server/route server/backup server/journal server/monitor " +
@@ -279,7 +280,7 @@ func TestLayers(t *testing.T) {
 // requestPath lists the steps of a request in their order. The first step has the front ends.
 var requestPath = [][]string{
 	{"server/rpc", "server/httpapi", "server/console", "server/envoy"},
-	{"server/guard"}, {"server/service"}, {"server/decide"}, {"server/route", "server/upstream"}, {"transport"}, {"fsm"},
+	{"server/batch"}, {"server/guard"}, {"server/service"}, {"server/decide"}, {"server/route", "server/upstream"}, {"transport"}, {"fsm"},
 }
 
 // stepOf returns the index of the step in requestPath that has dir, and the package of that step. step is -1 if there is none.

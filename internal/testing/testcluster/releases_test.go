@@ -242,7 +242,7 @@ func callAPIOnce(t *testing.T, c *Cluster, path, body, idempotencyKey string) (r
 	defer res.Body.Close()
 	decoder := json.NewDecoder(res.Body)
 	decoder.UseNumber()
-	if err := decoder.Decode(&response); err != nil || res.StatusCode != http.StatusOK {
+	if err := decoder.Decode(&response); err != nil || res.Header.Get("Content-Type") != "application/json" {
 		t.Fatalf("%s %s: got %s, %v, %v", path, body, res.Status, response, err)
 	}
 	return response

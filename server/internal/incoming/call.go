@@ -97,25 +97,44 @@ func IdempotencyKey(ctx context.Context, field string) (string, error) {
 	for _, k := range FromContext(ctx).IdempotencyKeys {
 		switch {
 		case k == "":
-			return "", badIdempotencyKey(k, "1 to 64 printable ASCII characters")
+			return "", badKey("idempotency_key", k, "1 to 64 printable ASCII characters")
 		case key != "" && key != k:
-			return "", badIdempotencyKey(k, fmt.Sprintf("the same key as elsewhere in the request, %.64q", key))
+			return "", badKey("idempotency_key", k, fmt.Sprintf("the same key as elsewhere in the request, %.64q", key))
 		}
 		key = k
 	}
-	if len(key) > maxIdempotencyKey {
-		return "", badIdempotencyKey(key[:maxIdempotencyKey]+"...", "at most 64 characters")
-	}
-	for _, c := range []byte(key) {
-		if c < ' ' || c > '~' {
-			return "", badIdempotencyKey(key, "printable ASCII characters")
-		}
+	if err := validateKey("idempotency_key", key); err != nil {
+		return "", err
 	}
 	return key, nil
 }
 
-func badIdempotencyKey(value, want string) error {
-	return &fsm.FieldError{Field: "idempotency_key", Value: fmt.Sprintf("%q", value), Want: want}
+// ErrTwoIdentifiers refuses a request that has both a request ID and an idempotency key.
+var ErrTwoIdentifiers = &fsm.FieldError{Field: "request_id", Value: "one together with an idempotency key", Want: "only one of them"}
+
+// KeyOfRequestID returns the idempotency key that stands for the request ID of the call in ctx. No caller can name that key itself.
+func KeyOfRequestID(ctx context.Context, id string) (string, error) {
+	if len(FromContext(ctx).IdempotencyKeys) > 0 {
+		return "", ErrTwoIdentifiers
+	}
+	return "\x01" + id, validateKey("request_id", id)
+}
+
+// validateKey returns an error if the named field has a malformed idempotency key or request ID.
+func validateKey(field, key string) error {
+	if len(key) > maxIdempotencyKey {
+		return badKey(field, key[:maxIdempotencyKey]+"...", "at most 64 characters")
+	}
+	for _, c := range []byte(key) {
+		if c < ' ' || c > '~' {
+			return badKey(field, key, "printable ASCII characters")
+		}
+	}
+	return nil
+}
+
+func badKey(field, value, want string) error {
+	return &fsm.FieldError{Field: field, Value: fmt.Sprintf("%q", value), Want: want}
 }
 
 // DeadlineAfter converts a field time_left_ms that has arrived at begin. It returns the zero time for 0.

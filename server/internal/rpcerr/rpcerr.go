@@ -169,5 +169,6 @@ func IsRefusal(ctx context.Context, public error) bool {
 	}
 	why := reason.Of(public)
 	isShed := why == reason.Exhausted || why == reason.Overloaded
-	return isShed || errors.Is(ctx.Err(), context.Canceled)
+	isHeaderRefused := why == reason.SequenceEpoch || why == reason.BatchReused
+	return isShed || isHeaderRefused || errors.Is(ctx.Err(), context.Canceled)
 }

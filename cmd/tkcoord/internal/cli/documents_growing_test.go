@@ -3,6 +3,7 @@
 package cli
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -273,7 +274,8 @@ func (a *growthInstance) post(path, idempotencyKey, body string) (result growthR
 		var status int
 		var text []byte
 		status, text, err = a.postOnce(a.urls[attempt%len(a.urls)]+path, idempotencyKey, body)
-		if err == nil && status == http.StatusOK {
+		isDenial := status == http.StatusTooManyRequests && bytes.Contains(text, []byte(`"allowed":false`))
+		if err == nil && (status == http.StatusOK || isDenial) {
 			return result, json.Unmarshal(text, &result)
 		}
 		isFinal := err == nil && status < http.StatusInternalServerError

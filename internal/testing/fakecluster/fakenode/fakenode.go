@@ -42,7 +42,7 @@ func (n *Node) Charges() int { return int(n.route.charges.Load()) }
 
 // A route implements the interfaces of decide.Config.
 type route struct {
-	// The embedded interface is nil. It stands for the methods that only regions and batches need.
+	// The embedded interface is nil. It stands for the methods that only regions and waits need.
 	decide.Node
 	cluster  *fakecluster.Cluster
 	policies atomic.Pointer[policyList]
@@ -104,6 +104,11 @@ func (r *route) Outcome(context.Context, *policy.Policy, string, strategy.Decisi
 var leaderErrors = wire.ErrorTable{
 	{Err: transport.ErrNotLeader, Reason: reason.NotLeader},
 	{Err: transport.ErrOutcomeUnknown, Reason: reason.OutcomeUnknown},
+}
+
+// ExecuteOnce panics, because no test sends batches through a Node.
+func (r *route) ExecuteOnce(context.Context, []*decide.Item) {
+	panic("fakenode: batches are not supported")
 }
 
 // retryPause is how long Execute waits before it looks for a leader again.
