@@ -23,3 +23,4 @@ policies:
   exports: { concurrency: { limit: 1, perKey: true } }
   calls: { concurrency: { limit: 3, perKey: true } }
   trial_calls: { concurrency: { limit: 1, perKey: true }, shadow: true }
+  exact: { limit: 1000000, period: 87600h, leasing: never }

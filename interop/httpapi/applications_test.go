@@ -15,6 +15,7 @@ import (
 	"net/http/httputil"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -221,6 +222,12 @@ func peekBody(r *http.Request) string {
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	return string(body)
 }
+
+// attemptFields matches the fields by which the first attempt of a check differs from its retries.
+var attemptFields = regexp.MustCompile(`, ?("first_attempt": ?true|"positions": ?\[0\])`)
+
+// identify returns a text that is the same for all attempts of a request, unless that is a check in a batch with others.
+func identify(r *http.Request) string { return r.URL.Path + attemptFields.ReplaceAllString(peekBody(r), "") }
 
 // awaitDisconnect reports whether the client gives up its request within the timeout.
 func awaitDisconnect(r *http.Request, timeout time.Duration) bool {

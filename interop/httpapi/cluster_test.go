@@ -41,7 +41,7 @@ policies:
   ranges: { strategy: gcra, limit: 2, period: 240h, patterns: { "127.8.0.0/20": { unlimited: true }, "::1/128": { limit: 3 } } }
   hourly: { strategy: fixedWindow, limit: 100, period: 1h }
   tokens: { limit: 100000, period: 1h, overdraft: true }
-  units:  { limit: 1000000, period: 87600h }
+  units:  { limit: 1000000, period: 87600h, plans: { exact: {} } }
   exports: { concurrency: { limit: 1, perKey: true } }
   deploy: { concurrency: { limit: 1000 } }
   llm-requests: { strategy: gcra, limit: 100, period: 2400h }

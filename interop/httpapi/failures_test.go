@@ -32,6 +32,7 @@ func TestClientFailures(t *testing.T) {
 		{"one dropped connection", testDroppedConnection},
 		{"dropped pool of connections", testDroppedPool},
 		{"lost response", testLostResponse},
+		{"lost batches", testLostBatches},
 		{"deadline", testDeadline},
 		{"late grant", testLateGrant},
 		{"overload", testOverload},

@@ -77,7 +77,7 @@ func testDroppedPool(t *testing.T, c *cluster) {
 func testLostResponse(t *testing.T, c *cluster) {
 	var seen sync.Map
 	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
-		if _, isRetry := seen.LoadOrStore(r.URL.Path+peekBody(r), true); isRetry || isProbe(r) {
+		if _, isRetry := seen.LoadOrStore(identify(r), true); isRetry || isProbe(r) {
 			forward.ServeHTTP(w, r)
 			return
 		}
@@ -102,6 +102,35 @@ func testLostResponse(t *testing.T, c *cluster) {
 		a.want(t, "permit?key=permit", http.StatusOK)
 		a.want(t, "check?key=plain", http.StatusOK)
 	})
+}
+
+// Concurrent checks share requests, of which every tenth is executed and loses its response.
+func testLostBatches(t *testing.T, c *cluster) {
+	const users, rounds = 48, 10
+	var requests, shared atomic.Int64
+	apps := c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if strings.Count(peekBody(r), `"policy"`) > 1 {
+			shared.Add(1)
+		}
+		time.Sleep(10 * time.Millisecond) // The delay makes the checks overlap.
+		if isProbe(r) || requests.Add(1)%10 != 0 {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		forward.ServeHTTP(httptest.NewRecorder(), r)
+		panic(http.ErrAbortHandler)
+	}), "TKCOORD_TIMEOUT=30s")
+	for _, a := range apps {
+		slices.Repeat(applications{a}, users).each(func(a application) {
+			for range rounds {
+				a.want(t, "exact?key=ann", http.StatusOK)
+			}
+		})
+		a.wantChange(t, c, "ann", -users*rounds)
+		if isBlocking := strings.Contains(a.name, "blocking"); shared.Swap(0) == 0 && !isBlocking {
+			t.Errorf("%s has sent each check in a request of its own", a.name)
+		}
+	}
 }
 
 // The attempts may take 2.5 s, 5 s and 10 s, but the third must end with the call, after 9 s. The nodes respond only after
@@ -171,7 +200,7 @@ func testLateGrant(t *testing.T, c *cluster) {
 func testOverload(t *testing.T, c *cluster) {
 	var lastAttempts sync.Map
 	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
-		body := peekBody(r)
+		body := identify(r)
 		previous, isRetry := lastAttempts.Swap(body, time.Now())
 		if isRetry && !isProbe(r) && time.Since(previous.(time.Time)) < 2*time.Second {
 			t.Errorf("%s was repeated before its Retry-After", body)
@@ -224,7 +253,7 @@ const failedOpen = `{"allowed":true,"reason":"UNAVAILABLE","limit":0,"remaining"
 func testUndecidedOnce(t *testing.T, c *cluster) {
 	var attempted sync.Map
 	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
-		if _, isRetry := attempted.Swap(peekBody(r), true); isRetry || isProbe(r) {
+		if _, isRetry := attempted.Swap(identify(r), true); isRetry || isProbe(r) {
 			forward.ServeHTTP(w, r)
 			return
 		}

@@ -60,8 +60,8 @@ def run_blocking(
             client.check("units", key, on_outage="allow").raise_for_denial()
         case "local":
             client.check("units", key, on_outage=local_limit).raise_for_denial()
-        case "exact":
-            client.check("units", key, idempotency_key=True).raise_for_denial()
+        case "exact":  # No lease pays for a check that names a plan.
+            client.check("units", key, plan="exact").raise_for_denial()
         case "debit":
             client.debit("units", key, 1)
         case "topup":
@@ -82,7 +82,7 @@ def get_key(key: str) -> str:
 @async_app.get("/check", dependencies=[rate_limit("units", key=get_key)])
 @async_app.get("/lenient", dependencies=[rate_limit("units", key=get_key, on_outage="allow")])
 @async_app.get("/local", dependencies=[rate_limit("units", key=get_key, on_outage=local_limit)])
-@async_app.get("/exact", dependencies=[rate_limit("units", key=get_key, idempotency_key=True)])
+@async_app.get("/exact", dependencies=[rate_limit("units", key=get_key, plan="exact")])
 async def limited() -> None:
     pass
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import tkcoord
-from tkcoord import AsyncClient, Client, _cluster
+from tkcoord import AsyncClient, Client, _request
 from tkcoord._encoding import decode
 from tkcoord.models import Permit
 from tkcoord.testing import Node
@@ -40,12 +40,12 @@ def test_long_queue_waits_in_the_process(async_client: AsyncClient) -> None:
     async def run_all() -> None:
         async with asyncio.timeout(120), async_client.permit("exports", "ann"):
             jobs = asyncio.gather(*(run_job(120) for _ in range(280)))
-            while await count_waiting() < 256:
+            while await count_waiting() < 80:
                 pass
             await run_job(120, "bob")
             with pytest.raises(tkcoord.DeniedError, match="LIMIT"):
                 await run_job(0.2)
-            assert await count_waiting() <= 256
+            assert await count_waiting() < 100
         await jobs
 
     asyncio.run(run_all())
@@ -199,7 +199,7 @@ def test_calls_run_on_the_thread_of_their_caller(
     client: Client, async_client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.peek("api", "ann")  # The first call waits for a probe.
-    threads, parse_reply = [], _cluster.parse_reply  # type: ignore[attr-defined]
+    threads, parse_reply = [], _request.parse_reply
 
     def record_thread(*arguments: Any) -> Any:
         threads.append(threading.current_thread())
@@ -209,7 +209,7 @@ def test_calls_run_on_the_thread_of_their_caller(
         async with async_client.permit("exports", "ann"), async_client.reserve("tokens", "ann", 1):
             await async_client.check("api", "ann")
 
-    monkeypatch.setattr(_cluster, "parse_reply", record_thread)
+    monkeypatch.setattr(_request, "parse_reply", record_thread)
     with client.permit("exports", "ann"), client.reserve("tokens", "ann", 1):
         client.debit("api", "ann", 1)
     asyncio.run(work())
@@ -282,7 +282,7 @@ for step in range(1, 100_000, 3):
 GREENLETS = """
 import asyncio, os, sys, time, tkcoord
 client = tkcoord.Client()
-client.peek("api", "ann")
+[client.check("exact", "parent") for _ in range(10)]  # The parent has a sequence.
 if os.fork():
     sys.exit(os.wait()[1] > 0)
 {patch}
@@ -297,9 +297,10 @@ def run(job, count):
 with client.permit("exports", "ann", ttl=4) as permit:
     run(work, 20)
     run(lambda _: client.debit("tokens", "ann", 1), 200)
+    run(lambda _: client.check("exact", "ann"), 200)
     time.sleep(4)
     asyncio.run(asyncio.sleep(0))  # It fails if another loop is running on this thread.
-assert client.keys.get("tokens", "ann").used == 200
+assert client.keys.get("tokens", "ann").used == client.keys.get("exact", "ann").used == 200
 """
 GEVENT = GREENLETS.format(patch="import gevent.monkey; gevent.monkey.patch_all()")
 EVENTLET = GREENLETS.format(patch="import eventlet; eventlet.monkey_patch()")
@@ -332,7 +333,38 @@ for closes in (True, True, False):
 assert len(tkcoord._async_io._pools) == 1
 """
 
+# 2,000 jobs wait under 500 keys, of which none is free, in a process with the usual limit on files.
+# A job under another key must get its turn meanwhile.
+CROWD = """
+import asyncio, resource, tkcoord
+resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+client = tkcoord.AsyncClient()
+async def take_turn(key):
+    await client.wait("fast", key, max_wait=3600)
+async def take_permit(key):
+    async with client.permit("exports", key, wait=300):
+        await asyncio.sleep(0.01)
+async def pause(key):
+    await client.pause("fast", key, 600)
+    return lambda: client.keys.unblock("fast", key)
+async def occupy(key):
+    reservation = await client.open_reservation("exports", key, 1, permit_ttl=30)
+    return lambda: client.settle(reservation.id, 0)
+async def main():
+    releases = await asyncio.gather(*map({obstacle}, range(500)))
+    jobs = asyncio.gather(*({job}(i % 500) for i in range(2000)))
+    await asyncio.sleep(2)
+    await asyncio.gather(*({job}("other") for _ in range(5)))
+    assert not jobs.done(), jobs
+    await asyncio.gather(*(release() for release in releases))
+    await jobs
+asyncio.run(main())
+"""
+CROWD_OF_TURNS = CROWD.format(job="take_turn", obstacle="pause")
+CROWD_OF_PERMITS = CROWD.format(job="take_permit", obstacle="occupy")
+
 PROGRAMS = ["FORK", "GENERATORS", "SIGNALS", "GEVENT", "EVENTLET", "FROZEN_TIME", "LOOPS"]
+PROGRAMS += ["CROWD_OF_TURNS", "CROWD_OF_PERMITS"]
 
 
 @pytest.mark.parametrize("program", [globals()[name] for name in PROGRAMS], ids=PROGRAMS)

@@ -419,12 +419,6 @@ def test_websockets_are_limited(tkcoord_node: Node) -> None:
         pass
 
 
-@pytest.mark.parametrize("value", ["order-1", lambda request: "order-1"])
-def test_idempotency_key_must_be_a_boolean(value: Any) -> None:
-    with pytest.raises(TypeError, match="must be a bool"):
-        tkcoord.fastapi.rate_limit("api", idempotency_key=value)
-
-
 @each_framework
 def test_untrusted_proxy(
     serve: Serve, tkcoord_node: Node, caplog: pytest.LogCaptureFixture

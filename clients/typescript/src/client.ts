@@ -23,7 +23,8 @@ import { Admission } from "./turn.js";
 import { now, waitFor } from "./waiting.js";
 
 /** The fields of a request that the client sets. */
-type OwnFields = "policy" | "key" | "waitMs" | "pollMs" | "arrivalUs";
+type OwnFields =
+  "policy" | "key" | "waitMs" | "pollMs" | "arrivalUs" | "requestId" | "firstAttempt" | "strict";
 
 export interface CheckOptions extends Omit<api.CheckRequest, OwnFields>, CallOptions {
   /** The default is "refuse". It does not apply to a request that waits for its turn. */
@@ -33,8 +34,8 @@ export interface CheckOptions extends Omit<api.CheckRequest, OwnFields>, CallOpt
    * maxDelay of a leaky bucket, and 0 under all other strategies.
    */
   maxWaitMs?: number;
-  /** Makes retries count once, at the price of a Raft entry. True picks a random key. */
-  idempotencyKey?: string | boolean;
+  /** Makes the application's own repetitions of a call count once, like the client's retries. */
+  idempotencyKey?: string;
 }
 
 export interface WaitOptions extends Omit<CheckOptions, "onOutage"> {
@@ -83,7 +84,8 @@ export class Client {
 
   /**
    * Charges a cost to a key if it fits. A denial is a result, and charges nothing. Under a leaky
-   * bucket, the call returns when it is the request's turn.
+   * bucket, the call returns when it is the request's turn. The client's retries count once, unless
+   * leased credits have paid for the first attempt.
    */
   async check(policy: string, key: Key, options: CheckOptions = {}): Promise<Decision> {
     requireObject(options);
@@ -297,8 +299,7 @@ export class Client {
       const reservation = Object.defineProperty(decision, "signal", { value: lease.signal });
       return { reservation: reservation as Reservation, lease };
     };
-    const request = { ...options, idempotencyKey: true };
-    const decision = await this.#admit("/v1/reservations", policy, key, request);
+    const decision = await this.#admit("/v1/reservations", policy, key, options);
     try {
       return await keep(decision);
     } catch (error) {

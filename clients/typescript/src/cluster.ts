@@ -3,7 +3,7 @@
 import type { Credentials, Message } from "./connections.js";
 import { encode } from "./encoding.js";
 import { APIError, RefusalError, UnavailableError } from "./errors.js";
-import { FRESH_CONNECTION_MS, Node, type Response } from "./node.js";
+import { FRESH_CONNECTION_MS, Node, type Response, type SuccessReader } from "./node.js";
 import { warn } from "./runtime.js";
 import type { Problem } from "./schema.js";
 import { CredentialSource, type Settings } from "./settings.js";
@@ -13,6 +13,8 @@ import { LONG_AGO, measureStalls, now, Slots, sleep, Waiters, waitFor } from "./
 const LASTING_REASONS: unknown[] = ["PARENT_UNREACHABLE", "NO_SPACE"];
 /** A request keeps its slot while it pauses before a retry, so overload slows down all calls. */
 const MAX_REQUESTS = 128;
+/** The same bound for the short calls of the callers that wait for turns or permits. */
+const MAX_POLLS = 64;
 const MAX_BODY_BYTES = 128 << 10;
 const MAX_PATIENCE_MS = 500;
 const MAX_FIRST_ATTEMPT_MS = 2500;
@@ -20,7 +22,7 @@ const MAX_FIRST_ATTEMPT_MS = 2500;
  * The most that a blocked event loop adds to a call's timeout. The sum must stay below the 60 s for
  * which the cluster remembers an idempotency key.
  */
-const MAX_STALL_MS = 20_000;
+export const MAX_STALL_MS = 20_000;
 /** After all nodes have refused connections for this long, calls stop waiting for one. */
 const MAX_REFUSAL_MS = 3000;
 /** The least time between probes while no node is usable. */
@@ -45,12 +47,33 @@ export interface Request extends CallOptions {
   idempotencyKey?: string;
   /** Replaces the client's timeout. Unlike that, it also runs while the event loop is blocked. */
   timeoutMs?: number;
-  /** Until when the node may keep the request in a queue. The timeout begins then. */
+  /** Replaces the end of the timeout, for a call that continues an earlier one. */
+  deadline?: number;
+  /** An earlier attempt at the request, which has failed. */
+  failed?: Attempt;
+  /** Until when the caller waits in a queue. The timeout begins then. */
   waitUntil?: number;
+  /** True if the node must respond at once, instead of holding the call until waitUntil. */
+  isPoll?: boolean;
   /** When a check or a reservation stops waiting for its turn. */
   givesUpAt?: number;
   /** Called after each attempt that may have arrived. Until then, the request has no effect. */
   onSent?: (sentAt: number) => void;
+  /** True if the first attempt gets the field first_attempt. */
+  marksFirstAttempt?: boolean;
+  /** Returns the body of each attempt, in place of the fields. */
+  createBody?: () => string;
+  readSuccess?: SuccessReader;
+  /** Gets each line of a successful response as that arrives. */
+  onLine?: (node: Node, line: string) => void;
+  /** Reports whether a response ends the call, in place of isResult. */
+  isAnsweredBy?: (response: Response) => boolean;
+}
+
+/** One transmission of a request. The response is undefined if it was lost. */
+export interface Attempt {
+  node: Node;
+  response: Response | undefined;
 }
 
 /** Decides whether and when one call is repeated. */
@@ -59,10 +82,12 @@ class Retries {
   readonly #measureStalls?: () => number;
   #overloads = 0;
   #hasAskedAgain = false;
+  /** True once the request has been sent. */
+  hasAttempted = false;
 
   constructor(
     public attemptTimeoutMs: number,
-    private readonly firstDeadline: number,
+    private firstDeadline: number,
     isDeadlineFixed: boolean,
   ) {
     if (!isDeadlineFixed) this.#measureStalls = measureStalls(firstDeadline);
@@ -75,6 +100,11 @@ class Retries {
 
   get deadline(): number {
     return this.firstDeadline + this.stalledMs;
+  }
+
+  /** Adds a time that does not count towards the timeout. */
+  postpone(ms: number): void {
+    this.firstDeadline += ms;
   }
 
   attemptsAt(node: Node): number {
@@ -139,11 +169,12 @@ function ownError(
   return new APIError({ type: "about:blank", title: "", status, reason, detail }, options);
 }
 
-/** Reports whether a response ends its call. The application's fail mode replaces the node's. */
-function isResult({ status, body }: Response): boolean {
+/** Reports whether a response is no failure. The application's fail mode replaces the node's. */
+export function isResult({ status, body }: Response): boolean {
   const isUndecided = body.reason === "UNAVAILABLE" || body.reason === "OVERLOADED";
   const isDecision = "resetAfterMs" in body; // The status of a key has a reason too.
   if (isDecision && isUndecided) return body.shadow === true;
+  if (isDecision || "acquired" in body) return status === 200 || status === 429;
   return status === 200 && Object.keys(body).length > 0;
 }
 
@@ -151,21 +182,46 @@ function remainingWait({ waitUntil = LONG_AGO }: Request): number {
   return Math.max(0, Math.ceil(waitUntil - now()));
 }
 
-/** Returns the fields that say how long a request may still wait, if it may. */
-function describeWait(request: Request): object | undefined {
-  const heldMs = remainingWait(request);
-  if (request.givesUpAt === undefined) return heldMs ? { wait_ms: heldMs } : undefined;
-  return { wait_ms: Math.max(1, Math.floor(request.givesUpAt - now())), poll_ms: heldMs };
+/** Returns for how long a node may still hold the call. */
+function remainingHold(request: Request): number {
+  return request.isPoll ? 0 : remainingWait(request);
+}
+
+/** Returns the fields that differ between the attempts, if there are any. */
+function describeAttempt(request: Request, isFirst: boolean): object | undefined {
+  if (request.marksFirstAttempt && isFirst) return { first_attempt: true };
+  const heldMs = remainingHold(request);
+  if (request.givesUpAt !== undefined) {
+    return { wait_ms: Math.max(1, Math.floor(request.givesUpAt - now())), poll_ms: heldMs };
+  }
+  // Even a poll must ask to wait, in order to join the queue.
+  return remainingWait(request) ? { wait_ms: Math.max(1, heldMs) } : undefined;
 }
 
 /** Returns the HTTP request for one attempt. The argument fields is the result of serialize. */
-function messageOf(request: Request, fields: string, { headers }: Credentials): Message {
+function messageOf(
+  request: Request,
+  fields: string,
+  { headers }: Credentials,
+  isFirst: boolean,
+): Message {
   const { path, method = "POST", idempotencyKey } = request;
   if (method === "GET") return { method, path: `${path}?${fields}`, headers };
+  if (request.createBody) return { method, path, headers, body: request.createBody() };
   if (idempotencyKey) headers = { ...headers, "Idempotency-Key": idempotencyKey };
-  const times = describeWait(request);
-  const body = times ? JSON.stringify({ ...JSON.parse(fields), ...times }) : fields;
+  const extra = describeAttempt(request, isFirst);
+  const body = extra ? JSON.stringify({ ...JSON.parse(fields), ...extra }) : fields;
   return { method, path, headers, body };
+}
+
+/** Returns a function that takes the parts of a text, and passes each whole line to onLine. */
+function splitLines(onLine: (line: string) => void): (text: string) => void {
+  let rest = "";
+  return (text) => {
+    const lines = (rest + text).split("\n");
+    rest = lines.pop() ?? "";
+    for (const line of lines) onLine(line);
+  };
 }
 
 /**
@@ -195,6 +251,7 @@ export class Cluster {
   /** Woken when a node is usable, and when a round of probes has ended. */
   readonly #news = new Waiters();
   readonly #slots = new Slots(MAX_REQUESTS);
+  readonly #pollSlots = new Slots(MAX_POLLS);
   #probedAt = LONG_AGO;
   #warnedAt = LONG_AGO;
   /** Since when no node has been usable, or Infinity. */
@@ -228,18 +285,43 @@ export class Cluster {
     }
   }
 
+  /** Sends a request once. The result is undefined if it finds no slot or node by its deadline. */
+  attemptOnce(request: Request): Promise<Attempt | undefined> {
+    return this.#attemptUntil(request, () => true);
+  }
+
   async #retry(request: Request): Promise<Response> {
-    const fields = serialize(request);
+    const { isAnsweredBy = isResult } = request;
+    const last = await this.#attemptUntil(
+      request,
+      (response) => !!response && isAnsweredBy(response),
+    );
+    if (last?.response) return last.response;
+    const failures = this.#nodes.map(({ url, failure }) => `${url}: ${failure}`).join("; ");
+    const cause = new Error(failures);
+    throw new UnavailableError("no node decided the request in time", "UNAVAILABLE", { cause });
+  }
+
+  /** Repeats a request until isLast accepts an attempt. The result is undefined after a timeout. */
+  async #attemptUntil(
+    request: Request,
+    isLast: (response: Response | undefined) => boolean,
+  ): Promise<Attempt | undefined> {
+    const fields = request.createBody ? "" : serialize(request);
     const { signal, timeoutMs = this.settings.timeoutMs } = request;
     const firstAttemptMs = Math.min(timeoutMs, this.settings.timeoutMs) / 2;
     const retries = new Retries(
       Math.min(firstAttemptMs, MAX_FIRST_ATTEMPT_MS),
-      now() + remainingWait(request) + timeoutMs,
+      request.deadline ?? now() + remainingWait(request) + timeoutMs,
       request.timeoutMs !== undefined,
     );
+    const pauseAfter = ({ node, response }: Attempt) => {
+      const pause = retries.plan(node, response, this.#usableNodes(), remainingWait(request) > 0);
+      return sleep(Math.min(pause, retries.deadline - now()), signal);
+    };
     const isRenewal = request.path.endsWith("/renew");
-    // A renewal must not wait for a slot, and a caller in a queue would keep one for too long.
-    const slots = isRenewal || remainingWait(request) ? undefined : this.#slots;
+    const slots = isRenewal ? undefined : this.#chooseSlots(request);
+    if (request.failed) await pauseAfter(request.failed);
     while (now() < retries.deadline) {
       signal?.throwIfAborted();
       const credentials = this.#credentials.read();
@@ -250,22 +332,36 @@ export class Cluster {
         continue;
       }
       if (slots && !slots.tryTake()) {
-        await slots.wait(retries.deadline - now(), signal);
+        await this.#awaitSlot(slots, request, retries);
         continue;
       }
       try {
-        const message = messageOf(request, fields, credentials);
-        const response = await this.#attempt(node, request, message, retries);
-        if (response && isResult(response)) return response;
-        const pause = retries.plan(node, response, this.#usableNodes(), remainingWait(request) > 0);
-        await sleep(Math.min(pause, retries.deadline - now()), signal);
+        const message = messageOf(request, fields, credentials, !retries.hasAttempted);
+        retries.hasAttempted = true;
+        const attempt = { node, response: await this.#attempt(node, request, message, retries) };
+        if (isLast(attempt.response)) return attempt;
+        await pauseAfter(attempt);
       } finally {
         slots?.free();
       }
     }
-    const failures = this.#nodes.map(({ url, failure }) => `${url}: ${failure}`).join("; ");
-    const cause = new Error(failures);
-    throw new UnavailableError("no node decided the request in time", "UNAVAILABLE", { cause });
+    return undefined;
+  }
+
+  /** Returns the slots that bound a request. The waiting room bounds the calls that a node holds. */
+  #chooseSlots(request: Request): Slots | undefined {
+    if (remainingHold(request)) return undefined;
+    return request.givesUpAt !== undefined || remainingWait(request)
+      ? this.#pollSlots
+      : this.#slots;
+  }
+
+  /** A caller that has agreed to wait does not fail because many others wait too. */
+  async #awaitSlot(slots: Slots, request: Request, retries: Retries): Promise<void> {
+    const begin = now();
+    const patienceMs = retries.hasAttempted ? 0 : Math.max(0, (request.givesUpAt ?? 0) - begin);
+    await slots.wait(retries.deadline - begin + patienceMs, request.signal);
+    retries.postpone(Math.min(patienceMs, now() - begin));
   }
 
   #usableNodes(): Node[] {
@@ -312,14 +408,16 @@ export class Cluster {
     retries: Retries,
   ): Promise<Response | undefined> {
     const sentAt = now();
-    const waitMs = remainingWait(request);
+    const waitMs = remainingHold(request);
     // lostAt is on a clock that stops while the event loop is blocked.
     const unblockedNow = () => now() - retries.stalledMs;
     let lostAt = unblockedNow() + waitMs + retries.attemptTimeoutMs;
     const remainingMs = () => Math.min(lostAt - unblockedNow(), retries.deadline - now());
     // A caller in a queue would notice a dropped connection only at the end of its wait.
     const maxIdleMs = waitMs ? FRESH_CONNECTION_MS : undefined;
-    const exchange = node.send(message, this.#credentials.read(), maxIdleMs);
+    const { onLine, readSuccess } = request;
+    if (onLine) message.onText = splitLines((line) => onLine(node, line));
+    const exchange = node.send(message, this.#credentials.read(), maxIdleMs, readSuccess);
     try {
       for (let pause = this.#patienceMs; ; pause = this.#patienceMs / 4) {
         // The connection keeps the process running, and a timer that does not is cheaper.
@@ -328,7 +426,7 @@ export class Cluster {
         }
         this.#startProbes(this.#patienceMs);
         if (!node.isUsable && this.#usableNodes().length > 0) return undefined;
-        if (exchange.pool.isDiscarded && remainingWait(request)) return undefined;
+        if (exchange.pool.isDiscarded && remainingHold(request)) return undefined;
         // A frozen node would execute both this request and its repetition when it resumes.
         if (node.state === "silent") lostAt = Math.max(lostAt, unblockedNow() + this.#patienceMs);
         if (remainingMs() <= 0) {

@@ -6,6 +6,7 @@ import { hasRealTimers, now } from "./waiting.js";
 
 /** A node keeps an idle connection for longer than this. */
 const MAX_IDLE_MS = 60_000;
+const LINE_FEED = 10;
 /** The codes of errors with which a connection fails at once. The last one is Bun's. */
 const REFUSAL_CODES: unknown[] = [
   "ECONNREFUSED",
@@ -30,6 +31,11 @@ export interface Message {
   path: string;
   headers: Record<string, string>;
   body?: string;
+  /**
+   * Gets the parts of a body with the status 200 as they arrive, and the reply's text is then empty.
+   * It needs the modules of Node.js.
+   */
+  onText?: (text: string) => void;
 }
 
 export interface Reply {
@@ -84,6 +90,7 @@ const connectWithUndici: Connector = (origin, { secureContext }) => {
       new Promise((resolve, reject) => {
         const reply: Reply = { status: 0, headers: [], text: "" };
         const chunks: Buffer[] = [];
+        let decoder: InstanceType<typeof TextDecoder> | undefined;
         client.dispatch(message, {
           onRequestStart() {},
           onResponseError: (_, error) => reject(error),
@@ -91,7 +98,12 @@ const connectWithUndici: Connector = (origin, { secureContext }) => {
             reply.status = status;
             reply.headers = rawHeaders as Buffer[]; // Only HTTP/2 has another form.
           },
-          onResponseData: (_, chunk) => chunks.push(chunk),
+          onResponseData(_, chunk) {
+            if (!message.onText || reply.status !== 200) return void chunks.push(chunk);
+            // A chunk may end within a character, unless it ends with a line.
+            if (chunk.at(-1) !== LINE_FEED) decoder ??= new TextDecoder();
+            message.onText(decoder?.decode(chunk, { stream: true }) ?? chunk.toString());
+          },
           onResponseEnd() {
             reply.text = (
               chunks.length === 1 ? (chunks[0] as Buffer) : Buffer.concat(chunks)
@@ -112,7 +124,7 @@ const connectWithNode: Connector = (origin, { secureContext }, isProbe) => {
   const http = loadBuiltin?.(name) as typeof import("node:https");
   const agent = new http.Agent({ keepAlive: true, timeout: MAX_IDLE_MS, secureContext });
   return {
-    send: ({ method, path, headers, body }) =>
+    send: ({ method, path, headers, body, onText }) =>
       new Promise((resolve, reject) => {
         const outgoing = http.request(origin + path, { method, headers, agent }, (incoming) => {
           const reply = {
@@ -121,7 +133,8 @@ const connectWithNode: Connector = (origin, { secureContext }, isProbe) => {
             text: "",
           };
           incoming.setEncoding("utf8").on("data", (text) => {
-            reply.text += text;
+            if (onText && reply.status === 200) onText(text);
+            else reply.text += text;
           });
           incoming.on("error", reject).on("end", () => resolve(reply));
         });
@@ -153,6 +166,12 @@ export function isRefusal(error: unknown): boolean {
   const { code, syscall, cause } = error as NodeJS.ErrnoException;
   if (!code && cause) return isRefusal(cause);
   return REFUSAL_CODES.includes(code) && syscall !== "read" && syscall !== "write";
+}
+
+/** Reports whether a request has failed because this process has run out of file descriptors. */
+export function isLocalFailure(error: unknown): boolean {
+  const { code, cause } = error as NodeJS.ErrnoException;
+  return !code && cause ? isLocalFailure(cause) : code === "EMFILE" || code === "ENFILE";
 }
 
 /** A connection that was taken from a pool. Its user must close it or put it back. */

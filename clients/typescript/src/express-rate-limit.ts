@@ -77,8 +77,8 @@ class TkcoordStore implements upstream.Store {
     if (ownLimit < 1) return { totalHits: 1, resetTime: undefined };
     const plan = await evaluate(this.plan, [hit.req, hit.res]);
     // A lower limit needs the exact count, which a check that is paid from a lease does not get.
-    const idempotencyKey = Number.isFinite(ownLimit);
-    const decision = await this.client.check(this.policy, key, { plan, idempotencyKey });
+    const options = { plan, strict: Number.isFinite(ownLimit) || undefined };
+    const decision = await this.client.check(this.policy, key, options);
     this.#warnIfLimitsDiffer(ownLimit, decision);
     hit.windowMs = fixedWindowMs(decision) ?? hit.windowMs;
     if (!decision.allowed) {

@@ -92,7 +92,8 @@ export class Lease {
   #update({ body, sentAt }: Response<api.Permit>): void {
     if (body.acquired) {
       this.extend(sentAt + body.waitedMs, body.ttlMs);
-    } else {
+    } else if (body.reason !== "LIMIT") {
+      // A caller that still waits has lost nothing.
       this.#lossReason = body.reason;
       this.#expiresAt = LONG_AGO;
     }

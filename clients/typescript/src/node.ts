@@ -1,6 +1,13 @@
 // One node of a cluster: its connections, and what its responses say about its health.
 
-import { type Credentials, isRefusal, type Message, Pool, type Reply } from "./connections.js";
+import {
+  type Credentials,
+  isLocalFailure,
+  isRefusal,
+  type Message,
+  Pool,
+  type Reply,
+} from "./connections.js";
 import { decode, type Fields, memoize } from "./encoding.js";
 import { LONG_AGO, measureStalls, now, waitInBackground } from "./waiting.js";
 
@@ -18,6 +25,9 @@ export interface Response<Body = Fields> {
   body: Body;
   sentAt: number;
 }
+
+/** Converts a reply with the status 200. If the result is undefined, its body is one object. */
+export type SuccessReader = (reply: Reply, sentAt: number) => Response | undefined;
 
 /** One HTTP request. */
 export interface Exchange {
@@ -61,9 +71,14 @@ export class Node {
   }
 
   /** Sends a request once, on a connection that has been idle for at most maxIdleMs. */
-  send(message: Message, credentials: Credentials, maxIdleMs?: number): Exchange {
+  send(
+    message: Message,
+    credentials: Credentials,
+    maxIdleMs?: number,
+    readSuccess?: SuccessReader,
+  ): Exchange {
     this.#pool = this.#renewPool(this.#pool, credentials, false);
-    return this.#exchange(this.#pool, message, maxIdleMs);
+    return this.#exchange(this.#pool, message, maxIdleMs, readSuccess);
   }
 
   /** Asks for the node's state, and marks the node as silent if none arrives in patienceMs. */
@@ -90,7 +105,12 @@ export class Node {
     return new Pool(this.#origin, credentials, isForProbes);
   }
 
-  #exchange(pool: Pool, message: Message, maxIdleMs?: number): Exchange {
+  #exchange(
+    pool: Pool,
+    message: Message,
+    maxIdleMs?: number,
+    readSuccess?: SuccessReader,
+  ): Exchange {
     const sentAt = now();
     const connection = pool.take(maxIdleMs);
     let isOpen = true;
@@ -105,13 +125,16 @@ export class Node {
         if (!isOpen) return undefined;
         isOpen = false;
         pool.put(connection);
-        return this.#readReply(reply, sentAt);
+        return this.#readReply(reply, sentAt, readSuccess);
       },
       (error) => {
         if (!isOpen) return undefined;
         abandon();
-        exchange.wasRefused = isRefusal(error);
-        this.#markSilent(error.cause?.message || error.message || error.code, exchange.wasRefused);
+        const failure = error.cause?.message || error.message || error.code;
+        const isLocal = isLocalFailure(error);
+        exchange.wasRefused = isLocal || isRefusal(error);
+        if (isLocal) this.failure = failure;
+        else this.#markSilent(failure, exchange.wasRefused);
         return undefined;
       },
     );
@@ -125,7 +148,8 @@ export class Node {
     this.refusesSince = hasRefused ? Math.min(this.refusesSince, now()) : Number.POSITIVE_INFINITY;
   }
 
-  #readReply({ status, headers: fields, text }: Reply, sentAt: number): Response {
+  #readReply(reply: Reply, sentAt: number, readSuccess?: SuccessReader): Response {
+    const { status, headers: fields, text } = reply;
     const headers: Record<string, string> = {};
     this.refusesSince = Number.POSITIVE_INFINITY;
     // A proxy's own responses lack the header with the state.
@@ -139,7 +163,8 @@ export class Node {
       else this.state = value;
     }
     if (!this.isUsable) this.failure = "the node cannot decide requests (see `tkcoord status`)";
-    return { status, headers, body: parseObject(text), sentAt };
+    const converted = status === 200 ? readSuccess?.(reply, sentAt) : undefined;
+    return converted ?? { status, headers, body: parseObject(text), sentAt };
   }
 }
 

@@ -8,8 +8,8 @@ import type { Resource } from "./resource.js";
 import { randomUUID, warn } from "./runtime.js";
 import type * as api from "./schema.js";
 import type { Settings } from "./settings.js";
-import { withWaiterSlot } from "./waiter-slots.js";
 import { now } from "./waiting.js";
+import { Place } from "./waiting-room.js";
 
 /** The options of a request for a permit. The signal ends the wait for the permit. */
 export interface PermitOptions extends Omit<api.AcquireRequest, "policy" | "key">, CallOptions {
@@ -85,7 +85,7 @@ export async function openPermit(
         mayHaveTicket = true;
       },
     };
-    grant = await withWaiterSlot(settings, request, () => permit.request(settings, request));
+    grant = await awaitGrant(permit, settings, request);
   } catch (error) {
     if (allows && error instanceof UnavailableError) {
       // If the cluster has granted the permit after all, that counts until the work ends.
@@ -102,6 +102,22 @@ export async function openPermit(
   permit.fencingToken = grant.fencingToken;
   void permit.keep(settings, { path: "/v1/permits/renew", fields: { id: grant.id } });
   return permit;
+}
+
+/** Returns a grant, or a refusal that the rest of the wait cannot change. */
+async function awaitGrant(lease: Lease, settings: Settings, request: Request): Promise<api.Permit> {
+  const until = request.waitUntil ?? 0;
+  const place = new Place(request.fields, until);
+  try {
+    for (;;) {
+      const mayBeHeld = await place.wait(0, request.signal);
+      const isLastCall = mayBeHeld || now() >= until;
+      const grant = await lease.request(settings, { ...request, isPoll: !mayBeHeld });
+      if (isLastCall || grant.reason !== "LIMIT") return grant;
+    }
+  } finally {
+    place.leave();
+  }
 }
 
 /** Releases a permit or leaves the queue, even if the acquisition got no response. */

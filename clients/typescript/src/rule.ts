@@ -26,8 +26,6 @@ export interface RuleOptions<Args extends unknown[]> {
   refundIf?: (status: number) => boolean | Promise<boolean>;
   /** What a request gets if the cluster cannot decide it. The default is "refuse", with 503. */
   onOutage?: OnOutage;
-  /** Whether a check that the client has to repeat counts once, at the price of a Raft entry. */
-  idempotencyKey?: boolean;
   /** The default is a client with the settings of the environment. */
   client?: Client;
 }
@@ -43,7 +41,7 @@ export interface Admission {
 /** Decides a request, or throws a RefusalError. The caller responds to a preflight with 204. */
 export type Rule<Args> = (args: Args, isPreflight: boolean) => Promise<Admission | "preflight">;
 
-const OPTIONS = "key cost plan also skip refundIf onOutage idempotencyKey client".split(" ");
+const OPTIONS = "key cost plan also skip refundIf onOutage client".split(" ");
 
 /** Validates the options of middleware. */
 export function createRule<Args extends unknown[]>(
@@ -63,10 +61,6 @@ export function createRule<Args extends unknown[]>(
   if (refundIf !== undefined && typeof refundIf !== "function") {
     throw new TypeError("refundIf must be a function of the response's status");
   }
-  const { idempotencyKey = false } = options;
-  if (typeof idempotencyKey !== "boolean") {
-    throw new TypeError("idempotencyKey must be true or false; only Client.check takes a key");
-  }
 
   return async (args, isPreflight) => {
     if (await evaluate(options.skip, args)) return {};
@@ -77,13 +71,7 @@ export function createRule<Args extends unknown[]>(
     const plan = await evaluate(options.plan, args);
     const also = await evaluate(options.also, args);
     for (const part of also ?? []) requireKey(part.policy, part.key);
-    const decision = await client.check(policy, ownKey, {
-      cost,
-      plan,
-      also,
-      onOutage,
-      idempotencyKey,
-    });
+    const decision = await client.check(policy, ownKey, { cost, plan, also, onOutage });
     throwIfDenied(decision);
     const headers = decision.unenforced ? undefined : decision.headers;
     if (!refundIf) return { headers };

@@ -46,6 +46,36 @@ export interface components {
              */
             units: number;
         };
+        BatchedCheck: {
+            /** @description Further limits on the same request. All parts are charged, or none. */
+            also?: components["schemas"]["Part"][];
+            /** @description Allow the request if any part has enough units, and charge each part that has. */
+            anyOf?: boolean;
+            /**
+             * Format: int64
+             * @description The units to charge. The default is 1.
+             */
+            cost?: number;
+            /**
+             * @description Whose usage is counted, such as a customer's ID. It may be any string.
+             * @example ann
+             */
+            key: string;
+            /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
+            plan?: string;
+            /**
+             * @description The name of the policy.
+             * @example api
+             */
+            policy: string;
+            /** @description If true, no leased credits pay for the check, so it gets the cluster's own count. */
+            strict?: boolean;
+            /**
+             * Format: int64
+             * @description With 0, the check does not join the queue of a leaky bucket.
+             */
+            waitMs?: number;
+        };
         BlockKeyRequest: {
             /**
              * Format: int64
@@ -91,6 +121,8 @@ export interface components {
              * @description The units to charge. The default is 1.
              */
             cost?: number;
+            /** @description True if request_id was never sent before. The check may then skip the log. */
+            firstAttempt?: boolean;
             /**
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
              * @example ann
@@ -108,6 +140,10 @@ export interface components {
              * @description After how long to respond if the request still waits.
              */
             pollMs?: number;
+            /** @description A random ID, in place of an Idempotency-Key, which retries repeat. */
+            requestId?: string;
+            /** @description If true, no leased credits pay for the check, so it gets the cluster's own count. */
+            strict?: boolean;
             /**
              * Format: int64
              * @description The longest wait for a turn. The default is 0, or the policy's maxDelay.
@@ -172,6 +208,56 @@ export interface components {
             wait?: components["schemas"]["WaitStatus"];
             /** @description The further window of the policy that has denied the request, if one has. */
             window?: string;
+        };
+        CheckResult: {
+            /** @description The body that /v1/check would send, unless the check has failed. */
+            decision?: components["schemas"]["CheckResponse"];
+            /** @description With the reason SEQUENCE_EPOCH, the epoch that further batches need. */
+            epoch?: string;
+            /** @description The headers RateLimit* and Retry-After that /v1/check would send. */
+            headers?: {
+                [key: string]: string;
+            };
+            /**
+             * Format: int64
+             * @description The index of that epoch in epochs.
+             */
+            level?: number;
+            /**
+             * Format: int32
+             * @description The position of the check in its batch, counted from 0.
+             */
+            position: number;
+            /** @description The error that /v1/check would send, or a refusal of the header. */
+            problem?: components["schemas"]["Problem"];
+        };
+        CheckResults: {
+            /** @description The checks that have ended since the previous line. */
+            results: components["schemas"]["CheckResult"][];
+        };
+        ChecksRequest: {
+            /** @description The checks. An invalid one fails no other. */
+            checks: components["schemas"]["BatchedCheck"][];
+            /** @description The epoch of the sequence at each level. An unknown one is 0. */
+            epochs?: string[];
+            /** @description True if the batch was never sent before. It may then skip the log. */
+            firstAttempt?: boolean;
+            /**
+             * Format: int64
+             * @description A random number, which a retry repeats.
+             */
+            nonce: number;
+            /**
+             * Format: int64
+             * @description The number of the batch in its sequence.
+             */
+            number: number;
+            /** @description In a retry of some checks, their positions, ascending. */
+            positions?: number[];
+            /** @description 16 random bytes in hexadecimal, which name the sender's batches. */
+            sequence: string;
+            /** @description The earlier batches that may be retried, ascending. */
+            unacknowledged?: number[];
         };
         DebitRequest: {
             /**
@@ -1159,6 +1245,8 @@ export interface components {
              * @description After how long to respond if the request still waits.
              */
             pollMs?: number;
+            /** @description A random ID, in place of an Idempotency-Key, which retries repeat. */
+            requestId?: string;
             /**
              * Format: int64
              * @description When the estimates are charged. The default is 600000.
@@ -1584,10 +1672,14 @@ export interface components {
 }
 export type AcquireRequest = components['schemas']['AcquireRequest'];
 export type AssumedReleased = components['schemas']['AssumedReleased'];
+export type BatchedCheck = components['schemas']['BatchedCheck'];
 export type BlockKeyRequest = components['schemas']['BlockKeyRequest'];
 export type CancelRequest = components['schemas']['CancelRequest'];
 export type CheckRequest = components['schemas']['CheckRequest'];
 export type CheckResponse = components['schemas']['CheckResponse'];
+export type CheckResult = components['schemas']['CheckResult'];
+export type CheckResults = components['schemas']['CheckResults'];
+export type ChecksRequest = components['schemas']['ChecksRequest'];
 export type DebitRequest = components['schemas']['DebitRequest'];
 export type Decision = components['schemas']['Decision'];
 export type DenialGroup = components['schemas']['DenialGroup'];

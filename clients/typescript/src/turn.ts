@@ -1,12 +1,13 @@
 // Waiting for a turn. The Go SDK and the Python package follow the same rules.
 
+import { checkOnce } from "./checks.js";
 import { type Cluster, clusterOf, type Request } from "./cluster.js";
 import type { Response } from "./node.js";
 import { randomUUID } from "./runtime.js";
 import type { ReserveResponse, WaitStatus } from "./schema.js";
 import type { Settings } from "./settings.js";
-import { withWaiterSlot } from "./waiter-slots.js";
 import { now } from "./waiting.js";
+import { Place } from "./waiting-room.js";
 
 /** For how long a node holds a call at most, less a margin for rounding. */
 const MAX_POLL_MS = 9999;
@@ -63,19 +64,30 @@ export class Admission {
   /** Whether the request has had a place in a queue. It must not fail open then. */
   hasWaited = false;
   readonly #dropsLateTurns: boolean;
+  readonly #isPlainCheck: boolean;
   #graceMs = 0;
 
-  constructor(first: Request, idempotencyKey?: string | boolean, maxWaitMs?: number) {
+  constructor(first: Request, idempotencyKey?: string, maxWaitMs?: number) {
     if (maxWaitMs !== undefined && !(typeof maxWaitMs === "number" && maxWaitMs >= 0)) {
       throw new TypeError(`got the maxWaitMs ${maxWaitMs}, want a number that is at least 0`);
     }
+    if (idempotencyKey !== undefined && typeof idempotencyKey !== "string") {
+      throw new TypeError("an idempotencyKey must be a string; the client's own retries need none");
+    }
     this.request = first;
-    Object.assign(first.fields, maxWaitMs === 0 ? { pollMs: 0, waitMs: 0 } : { pollMs: 0 });
+    if (maxWaitMs === 0) Object.assign(first.fields, { waitMs: 0 });
     if (maxWaitMs) first.givesUpAt = now() + Math.min(maxWaitMs, ENDLESS_MS);
-    if (typeof idempotencyKey === "string") first.idempotencyKey = idempotencyKey;
+    first.idempotencyKey = idempotencyKey;
     // The caller's own key promises that the request is charged only once.
-    this.#dropsLateTurns = Boolean(maxWaitMs) && !first.idempotencyKey;
-    if (idempotencyKey === true || this.#dropsLateTurns) first.idempotencyKey = randomUUID();
+    this.#dropsLateTurns = Boolean(maxWaitMs) && !idempotencyKey;
+    this.#isPlainCheck = first.path === "/v1/check" && !maxWaitMs && !idempotencyKey;
+    if (!this.#isPlainCheck) this.#identify();
+  }
+
+  /** Prepares the calls for one turn, which count once together. */
+  #identify(): void {
+    const requestId = this.request.idempotencyKey ? undefined : randomUUID();
+    this.request.fields = { ...this.request.fields, pollMs: 0, requestId };
   }
 
   /**
@@ -88,17 +100,26 @@ export class Admission {
     onLate: (unused: ReserveResponse) => void,
   ): Promise<Response<ReserveResponse>> {
     const cluster = clusterOf(settings);
-    let response = await cluster.call<ReserveResponse>(this.request);
+    const { request } = this;
+    let response = await (this.#isPlainCheck
+      ? checkOnce<ReserveResponse>(cluster, request.fields, signal)
+      : cluster.call<ReserveResponse>(request));
     if (!this.#mustWait(cluster, response, onLate)) return response;
-    this.request.signal = signal;
-    // The request has its stamp, so it keeps its order even if it has to wait for a slot.
-    return withWaiterSlot(settings, this.request, async () => {
+    if (this.#isPlainCheck) this.#identify();
+    request.signal = signal;
+    // The request has its stamp, so it keeps its order even while it waits in this process.
+    const givesUpAt = request.givesUpAt ?? 0;
+    const place = new Place(request.fields, givesUpAt);
+    try {
       do {
-        this.request.waitUntil = Math.min(this.request.givesUpAt ?? 0, now() + MAX_POLL_MS);
-        response = await cluster.call<ReserveResponse>(this.request);
+        request.isPoll = !(await place.wait(response.body.retryAfterMs, signal));
+        request.waitUntil = Math.min(givesUpAt, now() + MAX_POLL_MS);
+        response = await cluster.call<ReserveResponse>(request);
       } while (this.#mustWait(cluster, response, onLate));
       return response;
-    });
+    } finally {
+      place.leave();
+    }
   }
 
   /** Reports whether the request needs another call after a response, and prepares that. */
@@ -113,14 +134,13 @@ export class Admission {
     const isLate = observeNodeClock(cluster, body.wait, sentAt) > proceedByMs + this.#graceMs;
     if (isLate && this.#dropsLateTurns) {
       onLate(body);
-      request.idempotencyKey = undefined;
+      this.#identify();
       this.#graceMs = Math.max(FIRST_GRACE_MS, 2 * this.#graceMs);
     } else if (!queued) {
       return false;
     }
     this.hasWaited = true;
     request.fields = { ...request.fields, arrivalUs };
-    request.idempotencyKey ||= randomUUID();
     request.givesUpAt ??= now() + waitMs;
     return true;
   }

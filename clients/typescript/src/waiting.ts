@@ -30,6 +30,35 @@ export function startTimer(expire: () => void, ms: number, keepsProcess = true):
   return () => clearTimeout(timer);
 }
 
+/** Calls job when the event loop has run the callbacks of the I/O that is ready now. */
+export function runSoon(job: () => void): void {
+  if (setImmediate) setImmediate(job);
+  else startTimer(job, 0);
+}
+
+/** Each signal gets one listener, because Node.js warns of a leak if a signal has many. */
+const abortHandlers = new WeakMap<AbortSignal, Set<() => void>>();
+
+function runAbortHandlers({ target }: Event): void {
+  for (const handler of abortHandlers.get(target as AbortSignal) ?? []) handler();
+}
+
+/** Calls handler when a signal is aborted, unless the function that it returns is called first. */
+export function onAbort(
+  signal: AbortSignal | undefined,
+  handler: () => void,
+): (() => void) | undefined {
+  if (!signal) return undefined;
+  const handlers = abortHandlers.get(signal) ?? new Set();
+  abortHandlers.set(signal, handlers);
+  if (handlers.size === 0) signal.addEventListener("abort", runAbortHandlers);
+  handlers.add(handler);
+  return () => {
+    handlers.delete(handler);
+    if (handlers.size === 0) signal.removeEventListener("abort", runAbortHandlers);
+  };
+}
+
 /**
  * Waits until event has settled or ms have passed, and reports whether event came first. It throws
  * the signal's reason if that is aborted, and leaves no timer or listener behind.
@@ -44,7 +73,7 @@ export function waitFor(
     signal?.throwIfAborted();
     const finish = (hasSettled: boolean) => {
       stopTimer();
-      signal?.removeEventListener("abort", giveUp);
+      stopListening?.();
       if (signal?.aborted) reject(signal.reason);
       else resolve(hasSettled);
     };
@@ -53,7 +82,7 @@ export function waitFor(
     // If the application has blocked the event loop, a response that has arrived is read first.
     const expire = () => (setImmediate ? setImmediate(giveUp) : giveUp());
     const stopTimer = startTimer(expire, ms, keepsProcess);
-    signal?.addEventListener("abort", giveUp);
+    const stopListening = onAbort(signal, giveUp);
     event?.then(succeed, succeed);
   });
 }

@@ -22,14 +22,14 @@ test("a long queue waits in the process", async () => {
     client.withPermit("exports", key, () => {}, { waitMs });
   const holder = await client.openPermit("exports", "ann");
   const jobs = Promise.all(Array.from({ length: 280 }, () => runJob(120_000)));
-  await awaitKey("exports", ({ waiting = 0 }) => waiting >= 256);
+  await awaitKey("exports", ({ waiting = 0 }) => waiting >= 80);
   await runJob(120_000, "bob");
   await assert.rejects(runJob(200), /LIMIT/);
   const { waiting = 0 } = await client.keys.get("exports", "ann");
   await holder.release();
   await jobs;
   // Some tickets may just have expired if the machine has stalled.
-  assert(waiting <= 256, `${waiting} callers wait at the cluster`);
+  assert(waiting < 100, `${waiting} callers wait at the cluster`);
 });
 
 test("checks and stacks", async () => {

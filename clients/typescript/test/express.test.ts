@@ -181,9 +181,3 @@ test("a local limit applies in an outage", async (t) => {
   assert.equal(await admitted(), 4);
   assert(Number((await get()).headers.get("Retry-After")) > 3000);
 });
-
-test("the idempotency key must be a boolean", () => {
-  for (const value of ["order-1", () => "order-1"]) {
-    assert.throws(() => rateLimit("api", { idempotencyKey: value as never }), /true or false/);
-  }
-});

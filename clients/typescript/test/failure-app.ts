@@ -39,7 +39,8 @@ const operations: Record<string, (req: Request) => Promise<unknown>> = {
 
 express()
   .get("/check", rateLimit("units", { key }))
-  .get("/exact", rateLimit("units", { key, idempotencyKey: true }))
+  // No lease pays for a check that names a plan.
+  .get("/exact", rateLimit("units", { key, plan: "exact" }))
   .get("/lenient", rateLimit("units", { key, onOutage: "allow" }))
   .get("/local", rateLimit("units", { key, onOutage: { limit: 3, periodMs: 3_600_000 } }))
   // This route compiles only if middleware leaves the type of its parameter alone.

@@ -4,7 +4,7 @@ import asyncio
 import atexit
 import contextlib
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 
 import aiohttp
 
@@ -102,6 +102,20 @@ def _close_pools() -> None:
             loop.run_until_complete(pools.lifetime.aclose())
 
 
+async def _read_body(
+    response: aiohttp.ClientResponse, on_line: Callable[[bytes], None] | None
+) -> bytes:
+    """Returns the body, or passes it to on_line as Exchange describes."""
+    if on_line is None or response.status != 200:
+        return await response.read()
+    rest = b""
+    while chunk := await response.content.readany():
+        *lines, rest = (rest + chunk).split(b"\n")
+        for line in lines:
+            on_line(line)
+    return b""
+
+
 class AsyncIO:
     """The IO that suspends the caller's task."""
 
@@ -137,7 +151,8 @@ class AsyncIO:
                     headers=exchange.headers,
                     allow_redirects=False,
                 ) as response:
-                    return Reply(response.status, response.headers.items(), await response.read())
+                    body = await _read_body(response, exchange.on_line)
+                    return Reply(response.status, response.headers.items(), body)
         except (aiohttp.ClientError, OSError) as error:
             if timeout.expired():
                 raise AbandonedError from None

@@ -44,8 +44,8 @@ class WaitOptions(TypedDict, total=False):
     """Further limits on the same request. All parts are charged, or none."""
     any_of: bool
     """Allow the request if any part has enough units, and charge each part that has."""
-    idempotency_key: str | bool
-    """Makes retries count once, at the price of a Raft entry. True picks a random key."""
+    idempotency_key: str | None
+    """Makes the application's own repetitions of a call count once, like the client's retries."""
 
 
 class CheckOptions(WaitOptions, total=False):
@@ -100,6 +100,8 @@ class AsyncClient:
     ) -> Decision:
         """Charges cost units to a key if they fit. A denial is a result, and charges nothing.
 
+        The client's retries count once, unless leased credits have paid for the first attempt.
+
         With max_wait, a request that does not fit first waits for its turn, as in wait(). The
         default is the maxDelay of a leaky bucket, and 0 under all other strategies.
         """
@@ -142,7 +144,7 @@ class AsyncClient:
         """Returns the decision for a cost of 1, and charges nothing."""
         request = Request("/v1/peek", {"policy": policy, "key": key, "plan": plan})
         response = await find_cluster(self._settings).call(request, self._io)
-        return _decode_decision(Decision, request, response)
+        return _decode_decision(Decision, request.fields, response)
 
     async def debit(
         self,
@@ -177,8 +179,8 @@ class AsyncClient:
         except UnavailableError as error:
             if not error.is_retried:
                 raise
-            return _decide_in_outage(Decision, request, on_outage, error)
-        return _decode_decision(Decision, request, response)
+            return _decide_in_outage(Decision, request.fields, on_outage, error)
+        return _decode_decision(Decision, request.fields, response)
 
     def reserve(
         self, policy: str, key: Key, cost: int, **options: Unpack[ReserveOptions]
@@ -222,7 +224,6 @@ class AsyncClient:
         fields: dict[str, Any] = {"policy": policy, "key": key, "cost": cost, **options}
         fields["ttl_ms"] = to_ms(fields.pop("ttl", None))
         fields["permit_ttl_ms"] = to_ms(fields.pop("permit_ttl", None))
-        fields["idempotency_key"] = True
         admission, on_outage = _prepare_admission("/v1/reservations", fields)
         cluster, sent_at = find_cluster(self._settings), now()
         try:
@@ -240,7 +241,7 @@ class AsyncClient:
             # A request that may have waited must not fail open.
             if reservation.wait or not isinstance(error, UnavailableError):
                 raise
-            return _decide_in_outage(Reservation, admission.request, on_outage, error)
+            return _decide_in_outage(Reservation, admission.fields, on_outage, error)
         return reservation
 
     async def settle(self, reservation_id: str, cost: int | Sequence[int]) -> Settlement:
@@ -320,8 +321,8 @@ class AsyncClient:
         except UnavailableError as error:
             if admission.has_waited:
                 raise
-            return _decide_in_outage(model, admission.request, on_outage, error)
-        return _decode_decision(model, admission.request, response)
+            return _decide_in_outage(model, admission.fields, on_outage, error)
+        return _decode_decision(model, admission.fields, response)
 
 
 def _prepare_admission(path: str, fields: dict[str, Any]) -> tuple[Admission, OnOutage]:
@@ -341,26 +342,24 @@ def _find_unanswered(admission: Admission, error: BaseException) -> Request | No
     is_cancelled = not isinstance(error, Error)
     is_lost = isinstance(error, UnavailableError) and error.reason == "UNAVAILABLE"
     # In an outage, a retry may be the first attempt that arrives, and must not charge a final part.
-    fields = admission.request.fields
+    fields = admission.fields
     has_final_part = any(part.get("final") for part in [fields, *fields.get("also", ())])
     return admission.request if is_cancelled or (is_lost and not has_final_part) else None
 
 
-def _decode_decision[D: Decision](model: type[D], request: Request, response: Response) -> D:
-    decision = decode(
-        model, {"binding_policy": request.fields["policy"], **response.body, "headers": None}
-    )
+def _decode_decision[D: Decision](model: type[D], fields: dict[str, Any], response: Response) -> D:
+    decision = decode(model, {"binding_policy": fields["policy"], **response.body, "headers": None})
     decision.headers = response.headers
     return decision
 
 
 def _decide_in_outage[D: Decision](
-    model: type[D], request: Request, on_outage: OnOutage, error: UnavailableError
+    model: type[D], fields: dict[str, Any], on_outage: OnOutage, error: UnavailableError
 ) -> D:
     """Returns the decision that on_outage makes in place of the cluster, or raises error."""
     if on_outage == "refuse":
         raise error
-    policy, key, cost = (request.fields.get(name) for name in ("policy", "key", "cost"))
+    policy, key, cost = (fields.get(name) for name in ("policy", "key", "cost"))
     decision = model(
         allowed=True,
         reason="OVERLOADED" if error.reason == "OVERLOADED" else "UNAVAILABLE",

@@ -9,7 +9,7 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakValueDictionary
 
 from tkcoord._background import Timer, Workers, log, now
@@ -28,7 +28,8 @@ from tkcoord._exchange import (
 from tkcoord._local_limit import LocalCounts
 from tkcoord._node_clock import NodeClock
 from tkcoord._nodes import Nodes
-from tkcoord._request import Request, Response, create_api_error, parse_reply
+from tkcoord._request import Request, Response, create_api_error
+from tkcoord._sequence import Sequences
 from tkcoord._settings import Settings
 from tkcoord._slots import Slots
 from tkcoord.models import Problem
@@ -41,9 +42,8 @@ if TYPE_CHECKING:
 _LASTING_REASONS = ("PARENT_UNREACHABLE", "NO_SPACE")
 # A call keeps its slot while it pauses before a retry, so overload slows down all calls.
 _MAX_CALLS = 128
-# The most callers that wait at the cluster for the turns or the permits of one key. Each needs a
-# connection, and a process without free file descriptors could neither work nor renew its permits.
-_MAX_WAITERS = 256
+# The same bound for the short calls of the callers that wait for turns or permits.
+_MAX_POLLS = 64
 # A connection that a network has dropped shows only as silence. This bounds the time to notice it.
 _MAX_FIRST_ATTEMPT = 2.5
 # The least time between probes while no node is known to be the leader.
@@ -58,6 +58,13 @@ _RETRY_THREADS, _RENEWAL_THREADS = 16, 64
 _EXIT_TIMEOUT = 2.0
 
 
+class Attempt(NamedTuple):
+    """One transmission of a request. The response is None if it was lost."""
+
+    node: Node
+    response: Response | None
+
+
 class _Call:
     """Decides where one request is sent, when an attempt is lost, and whether it is repeated."""
 
@@ -67,21 +74,32 @@ class _Call:
         self._overloads = 0
         self._has_asked_again = False
 
-    async def run(self, io: IO) -> Response:
-        """Sends the request until a node decides it. It raises RefusalError or APIError."""
+    async def run(self, io: IO, attempt: Attempt | None = None) -> Response:
+        """Sends the request until a node decides it. It raises RefusalError or APIError.
+
+        attempt, unless it is None, is an earlier attempt that has failed.
+        """
+        request = self._request
+        while True:
+            if attempt:
+                pause = self._plan_retry(attempt.node, attempt.response)
+                await io.sleep(min(pause, request.deadline - now()))
+            attempt = await self.attempt_once(io)
+            if attempt is None:
+                raise _create_timeout_error(self._nodes)
+            if attempt.response and request.is_answered_by(attempt.response):
+                return attempt.response
+
+    async def attempt_once(self, io: IO) -> Attempt | None:
+        """Sends the request to the best node. The result is None if none is usable in time."""
         nodes, request = self._nodes, self._request
         while now() < request.deadline and not nodes.is_closed:
             nodes.refresh_credentials()
-            node = self._choose_node()
-            if node is None:
-                if await nodes.await_usable(request, io):
-                    continue
+            if node := self._choose_node():
+                return Attempt(node, await self._attempt(node, io))
+            if not await nodes.await_usable(request, io):
                 break
-            response = await self._attempt(node, io)
-            if response and _is_result(response):
-                return response
-            await io.sleep(min(self._plan_retry(node, response), request.deadline - now()))
-        raise _create_timeout_error(nodes)
+        return None
 
     def _choose_node(self) -> Node | None:
         node = min(self._nodes.list_usable(), key=self._rank, default=None)
@@ -96,7 +114,7 @@ class _Call:
         """Sends the request once. It tells a slow decision from a failed node by probing."""
         nodes, request = self._nodes, self._request
         sent_at, generation = now(), node.generation
-        lost_at, polled_at = max(sent_at, request.wait_until) + self._attempt_timeout, sent_at
+        lost_at, polled_at = max(sent_at, request.held_until) + self._attempt_timeout, sent_at
 
         def keep_waiting() -> bool:
             nonlocal lost_at, polled_at
@@ -114,7 +132,7 @@ class _Call:
                 # node comes back, its response gets some time to arrive.
                 lost_at = max(lost_at, instant + nodes.patience)
                 return not nodes.list_usable() and not nodes.is_outage_for(request)
-            if instant < request.wait_until:
+            if instant < request.held_until:
                 return node.generation == generation  # The node keeps the place in the queue.
             if instant < lost_at:
                 return True
@@ -131,15 +149,16 @@ class _Call:
             nodes.credentials.tls,
             keep_waiting,
             nodes.patience / 4,
+            functools.partial(request.on_line, node) if request.on_line else None,
         )
         try:
-            response = parse_reply(await io.exchange(node, exchange), sent_at)
+            response = request.read_reply(await io.exchange(node, exchange), sent_at)
         except AbandonedError:
             if node.is_usable:
                 node.failure = "no response"
             return None
         except BrokenError as error:
-            node.mark_silent(str(error))
+            node.note_broken(error)
             return None
         nodes.record_response(node, response)
         return response
@@ -215,19 +234,13 @@ def _create_timeout_error(nodes: Nodes) -> UnavailableError:
     )
 
 
-def _is_result(response: Response) -> bool:
-    """Reports whether a response ends its call. The application's fail mode replaces the node's."""
-    is_undecided = response.body.get("reason") in ("UNAVAILABLE", "OVERLOADED")
-    is_decision = "reset_after_ms" in response.body  # The status of a key has a reason too.
-    if is_decision and is_undecided:  # Under shadow mode, a request never needs a decision.
-        return bool(response.body.get("shadow"))
-    return response.status == 200 and bool(response.body)
-
-
 class Cluster:
     """What all clients of a process with the same settings share. Any thread may use it.
 
     Attributes:
+        timeout: The seconds within which a call must be decided.
+        checks: About how many checks the process has made that do not wait.
+        lacks_room_until: Until when checks do not use batches, because the cluster has no room.
         timer: Schedules renewals and retries.
         renewals: The threads that renew permits.
         leases: The leases of the open reservations with permits, by the ID of the reservation.
@@ -239,54 +252,70 @@ class Cluster:
         self.timer, self.renewals = Timer(), Workers(_RENEWAL_THREADS)
         self.leases: WeakValueDictionary[str, Lease] = WeakValueDictionary()
         self.undelivered: set[Request] = set()
-        self._timeout = settings.timeout
+        self.timeout, self.sequences = settings.timeout, Sequences()
+        self.checks, self.lacks_room_until = 0, -math.inf
         self._retries = Workers(_RETRY_THREADS)
         # A blocking call from an event loop must not wait for the slots of that loop's tasks.
         self._slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_CALLS))
-        self._waiter_slots = WeakValueDictionary[tuple[IO, str], Slots]()
+        self._poll_slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_POLLS))
         self._warned_at: dict[str, float] = {}
 
     async def call(self, request: Request, io: IO) -> Response:
         """Sends a request for a caller. It raises RefusalError or APIError."""
-        request.set_timeout(self._timeout)
-        call = self._prepare(request, self._timeout)
+        if request.held_until > now():  # The waiting room bounds these calls.
+            request.set_timeout(self.timeout)
+            return await self._run(request, io)
+        if request.gives_up_at is None and request.wait_until <= now():
+            request.set_timeout(self.timeout)
+            return await self.continue_call(request, io)
+        # A caller that has agreed to wait does not fail because many others wait too.
+        slots = self._poll_slots[io]
+        request.deadline = max(request.gives_up_at or 0, request.wait_until) + self.timeout
         try:
-            if request.wait_until > now():  # A caller in a queue would keep a slot for too long.
-                return await call.run(io)
-            slots = self._slots[io]
-            try:
-                if not slots.try_take(request) and not await slots.take(request, io):
-                    raise _create_timeout_error(self.nodes)
-                return await call.run(io)
-            finally:
-                slots.give_back(request)
-        except UnavailableError as error:
-            self.warn("%s", describe(error))
-            raise
-
-    def find_waiter_slots(self, request: Request, io: IO) -> Slots:
-        """Returns the slots of the callers that wait for the same keys as a request."""
-        parts = [request.fields, *request.fields.get("also", ())]
-        name = str([(part["policy"], part.get("key")) for part in parts])
-        return self._waiter_slots.setdefault((io, name), Slots(_MAX_WAITERS))
-
-    async def call_for_permit(self, request: Request, io: IO) -> Response:
-        """Like call, but waits in this process while many others wait for the same key.
-
-        If the whole wait passes that way, the request is sent without one, and gets its denial.
-        """
-        slots = self.find_waiter_slots(request, io)
-        request.set_timeout(self._timeout)
-        try:
-            await slots.take(request, io, request.wait_until)
-            return await self.call(request, io)
+            if not slots.try_take(request) and not await slots.take(request, io):
+                raise self._report(_create_timeout_error(self.nodes))
+            request.set_timeout(self.timeout)
+            return await self._run(request, io)
         finally:
             slots.give_back(request)
+
+    async def continue_call(
+        self, request: Request, io: IO, failed: Attempt | None = None
+    ) -> Response:
+        """Like call, for a request that has its deadline, and may have had a failed attempt."""
+        slots = self._slots[io]
+        try:
+            if not slots.try_take(request) and not await slots.take(request, io):
+                raise self._report(_create_timeout_error(self.nodes))
+            return await self._run(request, io, failed)
+        finally:
+            slots.give_back(request)
+
+    async def attempt_once(self, request: Request, io: IO) -> Attempt | None:
+        """Sends a request once, or returns None if it finds no slot or node by its deadline."""
+        slots = self._slots[io]
+        try:
+            if not slots.try_take(request) and not await slots.take(request, io):
+                return None
+            return await self._prepare(request, self.timeout).attempt_once(io)
+        finally:
+            slots.give_back(request)
+
+    async def _run(self, request: Request, io: IO, failed: Attempt | None = None) -> Response:
+        try:
+            return await self._prepare(request, self.timeout).run(io, failed)
+        except UnavailableError as error:
+            self._report(error)
+            raise
+
+    def _report(self, error: UnavailableError) -> UnavailableError:
+        self.warn("%s", describe(error))
+        return error
 
     def call_in_background(self, request: Request) -> Response:
         """Like call, for a thread of the background. The request must have its deadline."""
         request.is_background = True
-        timeout = min(self._timeout, request.deadline - now())
+        timeout = min(self.timeout, request.deadline - now())
         return run_blocking(self._prepare(request, timeout).run(BLOCKING_IO))
 
     def _prepare(self, request: Request, timeout: float) -> _Call:

@@ -4,6 +4,7 @@ The rules are coroutines that do all their waiting through an IO. The asynchrono
 The blocking IO never does, so run_blocking can run them without an event loop.
 """
 
+import errno
 import ssl
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
@@ -47,6 +48,13 @@ class Node:
             self.unusable_since = now()
         self.state, self.is_usable = state, is_usable
 
+    def note_broken(self, error: BrokenError) -> None:
+        """Records the failure of a connection, which may be the fault of this process."""
+        if error.is_local:
+            self.failure = str(error)
+        else:
+            self.mark_silent(str(error))
+
     def mark_silent(self, failure: str) -> None:
         """Records that the node does not respond, and discards the connections to it."""
         self.set_state("silent")
@@ -63,6 +71,8 @@ class Exchange:
         tls: The context for a URL with https.
         keep_waiting: The IO calls this function every poll_interval seconds while the node is
             silent, and abandons the exchange if the result is false.
+        on_line: Unless it is None, the asynchronous IO passes it each line of a body with the
+            status 200, and leaves the body of the reply empty.
     """
 
     method: str
@@ -72,6 +82,7 @@ class Exchange:
     tls: ssl.SSLContext | None
     keep_waiting: Callable[[], bool]
     poll_interval: float
+    on_line: Callable[[bytes], None] | None = None
 
 
 class Reply(NamedTuple):
@@ -87,10 +98,15 @@ class AbandonedError(Exception):
 
 
 class BrokenError(Exception):
-    """A connection has failed, or has not carried a valid response."""
+    """A connection has failed, or has not carried a valid response.
+
+    Attributes:
+        is_local: Whether this process has run out of file descriptors.
+    """
 
     def __init__(self, cause: Exception) -> None:
         super().__init__(str(cause) or type(cause).__name__)
+        self.is_local = isinstance(cause, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE)
 
 
 class Signal(Protocol):

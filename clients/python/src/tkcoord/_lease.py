@@ -59,7 +59,7 @@ class Lease:
         grant = decode(models.Permit, response.body)
         if grant.acquired:
             self.extend(response.sent_at + grant.waited_ms / 1000, grant.ttl_ms)
-        else:
+        elif grant.reason != "LIMIT":  # A caller that still waits has lost nothing.
             self.loss_reason, self.expires_at = grant.reason, -math.inf
         return grant
 

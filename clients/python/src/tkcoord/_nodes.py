@@ -149,9 +149,9 @@ class Nodes:
             with contextlib.suppress(AbandonedError):
                 self._ask_for_state(node, prober)
         except BrokenError as error:
-            is_refused = isinstance(error, ConnectError)
+            is_refused = isinstance(error, ConnectError) and not error.is_local
             node.refuses_since = (node.refuses_since or now()) if is_refused else None
-            node.mark_silent(str(error))
+            node.note_broken(error)
         finally:
             if self.is_closed and prober.connection:
                 prober.connection.disconnect()

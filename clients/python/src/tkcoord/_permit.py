@@ -13,6 +13,7 @@ from tkcoord._exchange import IO
 from tkcoord._lease import MAX_LATE_GRANTS, Lease
 from tkcoord._request import Request
 from tkcoord._resource import Resource
+from tkcoord._waiting_room import Place
 
 # How many seconds a release is retried. A permit does not expire while there is no leader.
 _WITHDRAWAL_TIMEOUT = 300.0
@@ -69,6 +70,7 @@ class PermitResource(Resource[Permit]):
         self._fields, self._wait = fields, wait
         self._lease = _PermitLease(cluster, fields["policy"], allows_outage)
         self._permit = Permit(self._lease)
+        self._may_have_ticket = False
 
     def raise_if_lost(self) -> None:
         """Implements Resource."""
@@ -76,18 +78,12 @@ class PermitResource(Resource[Permit]):
 
     async def _acquire(self, io: IO) -> Permit:
         lease = self._lease
-        request = Request(
-            "/v1/permits/acquire",
-            self._fields,
-            idempotency_key=lease.idempotency_key,
-            wait_until=now() + self._wait,
-        )
         try:
-            grant = await self._request_grant(request, io)
+            grant = await self._await_grant(io)
         except APIError, ConfigError:
             raise
         except BaseException as error:
-            if request.first_sent_at is not None:
+            if self._may_have_ticket:
                 lease.abandon()
             if isinstance(error, UnavailableError) and lease.allows_outage:
                 return self._permit
@@ -102,10 +98,31 @@ class PermitResource(Resource[Permit]):
         lease.keep(self._permit, "/v1/permits/renew", {"id": grant.id})
         return self._permit
 
+    async def _await_grant(self, io: IO) -> models.Permit:
+        """Returns a grant, or a refusal that the rest of the wait cannot change."""
+        until = now() + self._wait
+        with Place(io, self._fields, until) as place:
+            while True:
+                may_be_held = await place.wait()
+                is_last_call = may_be_held or now() >= until
+                request = Request(
+                    "/v1/permits/acquire",
+                    self._fields,
+                    idempotency_key=self._lease.idempotency_key,
+                    wait_until=until,
+                    is_poll=not may_be_held,
+                )
+                try:
+                    grant = await self._request_grant(request, io)
+                finally:
+                    self._may_have_ticket |= request.first_sent_at is not None
+                if is_last_call or grant.reason != "LIMIT":
+                    return grant
+
     async def _request_grant(self, request: Request, io: IO) -> models.Permit:
         """Returns a refusal, or a grant that has not expired on its way."""
         for _ in range(MAX_LATE_GRANTS):
-            grant = self._lease.update(await self._lease.cluster.call_for_permit(request, io))
+            grant = self._lease.update(await self._lease.cluster.call(request, io))
             if self._lease.is_held() or not grant.acquired:
                 return grant
         raise UnavailableError("each permit had expired when it arrived")

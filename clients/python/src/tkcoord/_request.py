@@ -3,15 +3,15 @@
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, urlencode
 
 from tkcoord._background import now
-from tkcoord._encoding import encode, to_ms
+from tkcoord._encoding import encode
 from tkcoord._errors import APIError
-from tkcoord._exchange import Reply
+from tkcoord._exchange import Node, Reply
 from tkcoord.models import Problem
 
 # The largest body of any request but a batch, in bytes.
@@ -25,12 +25,14 @@ class Request:
     """An operation of the HTTP API, with all of its attempts.
 
     Attributes:
-        wait_until: Until when the node may keep the request in a queue. The timeout begins then.
+        wait_until: Until when the caller waits in a queue. The timeout begins then.
+        held_until: Until when the node may hold the call. It is wait_until, except in a poll.
         gives_up_at: When a check or a reservation stops waiting for its turn, or None.
         repeatable_for: For how many seconds after the first attempt a retry still counts once.
         deadline: When the call gives up. The cluster sets it.
         first_sent_at: When the first attempt began, after which the request may have taken effect.
         is_background: Whether no caller waits for the request, so that an outage does not end it.
+        on_line: Unless it is None, it gets each line of a successful response as that arrives.
     """
 
     def __init__(
@@ -41,17 +43,21 @@ class Request:
         method: str = "POST",
         idempotency_key: str | None = None,
         wait_until: float = -math.inf,
+        is_poll: bool = False,
         gives_up_at: float | None = None,
         repeatable_for: float = math.inf,
+        marks_first_attempt: bool = False,
     ) -> None:
         self.method, self.target, self.fields = method, path, encode(fields)
         self.wait_until, self.repeatable_for = wait_until, repeatable_for
+        self.held_until = -math.inf if is_poll else wait_until
         self.gives_up_at, self.deadline = gives_up_at, math.inf
         self.first_sent_at: float | None = None
         self.is_background = False
         self.headers: dict[str, str] = {}
         self._body: bytes | None = None
-        self._stalls = 0
+        self.on_line: Callable[[Node, bytes], None] | None = None
+        self._marks_first_attempt, self._stalls = marks_first_attempt, 0
         if idempotency_key:
             if not re.fullmatch(r"[ -~]+", idempotency_key):
                 raise ValueError("an idempotency key must be one line of ASCII text")
@@ -92,13 +98,24 @@ class Request:
         if self.first_sent_at is None:
             self.first_sent_at = instant
             self.deadline = min(self.deadline, instant + self.repeatable_for)
+            if self._marks_first_attempt:
+                return json.dumps({**self.fields, "first_attempt": True}).encode()
         if self.gives_up_at is not None:
             wait_ms = max(1, int((self.gives_up_at - instant) * 1000))
-            poll_ms = int(max(0, self.wait_until - instant) * 1000)
+            poll_ms = int(max(0, self.held_until - instant) * 1000)
             return json.dumps({**self.fields, "wait_ms": wait_ms, "poll_ms": poll_ms}).encode()
-        if self.wait_until > instant:
-            return json.dumps({**self.fields, "wait_ms": to_ms(self.wait_until - instant)}).encode()
+        if self.wait_until > instant:  # Even a poll must ask to wait, in order to join the queue.
+            wait_ms = max(1, math.ceil(max(0, self.held_until - instant) * 1000))
+            return json.dumps({**self.fields, "wait_ms": wait_ms}).encode()
         return self._body
+
+    def read_reply(self, reply: Reply, sent_at: float) -> Response:
+        """Converts the reply to an attempt that was sent at sent_at."""
+        return parse_reply(reply, sent_at)
+
+    def is_answered_by(self, response: Response) -> bool:
+        """Reports whether a response ends the call."""
+        return is_result(response)
 
 
 @dataclass(slots=True)
@@ -136,6 +153,16 @@ def parse_reply(reply: Reply, sent_at: float) -> Response:
     except ValueError:
         body = None
     return Response(reply.status, headers, body if isinstance(body, dict) else {}, state, sent_at)
+
+
+def is_result(response: Response) -> bool:
+    """Reports whether a response is no failure. The application's fail mode replaces the node's."""
+    body = response.body
+    is_decision = "reset_after_ms" in body  # The status of a key has a reason too.
+    if is_decision and body.get("reason") in ("UNAVAILABLE", "OVERLOADED"):
+        return bool(body.get("shadow"))  # Under shadow mode, a request never needs a decision.
+    is_denial = response.status == 429 and (is_decision or "acquired" in body)
+    return is_denial or (response.status == 200 and bool(body))
 
 
 def create_api_error(status: int, reason: str, detail: str) -> APIError:

@@ -38,8 +38,6 @@ class RuleOptions(TypedDict, total=False):
     """
     on_outage: OnOutage
     """What happens to a request that the cluster cannot decide. By default, it gets 503."""
-    idempotency_key: bool
-    """Whether a check that the client has to repeat counts once, at the price of a Raft entry."""
     client: Client | AsyncClient
     """The default is a client with the settings of the environment."""
 
@@ -92,9 +90,6 @@ class Rule:
         ios: list[IO] = [ASYNC_IO, BLOCKING_IO]
         self._clients = {io: client._with_io(io) for io in ios}
         self._on_outage = options.get("on_outage", "refuse")
-        self._is_idempotent = options.get("idempotency_key", False)
-        if not isinstance(self._is_idempotent, bool):
-            raise TypeError("idempotency_key must be a bool; only Client.check takes a key")
         self._has_warned = False
         validate_on_outage(self._on_outage)
 
@@ -134,9 +129,7 @@ class Rule:
         scope = current_scope.get()
         if self._refund_if and scope is None:
             raise ConfigError("refund_if needs RefusalMiddleware in front of the rate limit")
-        decision = await self._clients[io].check(
-            self._policy, on_outage=self._on_outage, idempotency_key=self._is_idempotent, **fields
-        )
+        decision = await self._clients[io].check(self._policy, on_outage=self._on_outage, **fields)
         decision.raise_for_denial()
         if self._refund_if and scope:
             scope.refunds.append(functools.partial(self._refund, parts, decision))

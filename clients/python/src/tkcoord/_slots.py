@@ -1,7 +1,6 @@
 """The bound on the calls that are in progress."""
 
 import contextlib
-import math
 from collections import deque
 
 from tkcoord._background import now
@@ -28,12 +27,12 @@ class Slots:
         self.give_back(request)
         return False
 
-    async def take(self, request: Request, io: IO, until: float = math.inf) -> bool:
-        """Waits for a slot. It returns False at the request's deadline, or at until if earlier."""
+    async def take(self, request: Request, io: IO) -> bool:
+        """Waits for a slot. It returns False at the request's deadline."""
         if not self._waiters:
             self._free_leaked_slots()
         enqueue = self._waiters.append
-        until = min(until, request.deadline)
+        until = request.deadline
         while now() < until:
             signal = io.create_signal()
             enqueue(signal)

@@ -1,15 +1,17 @@
 """Waiting for a turn. The Go SDK and the TypeScript package follow the same rules."""
 
 import math
-import uuid
 from typing import Any
 
 from tkcoord._background import now
+from tkcoord._checks import check_once, create_request_id
 from tkcoord._cluster import Cluster
+from tkcoord._encoding import encode
 from tkcoord._exchange import IO
 from tkcoord._request import Request, Response
 from tkcoord._reservation import give_back
 from tkcoord._settings import MAX_TIMEOUT
+from tkcoord._waiting_room import Place
 
 # For how many seconds a node holds a call at most.
 _MAX_POLL = 10.0
@@ -24,49 +26,47 @@ class Admission:
     """A check or a reservation, with all the calls that its wait takes.
 
     Attributes:
-        request: The latest call.
+        fields: The encoded fields of the request.
+        request: The latest call. A check has none while it is in a batch.
         has_waited: Whether the request has had a place in a queue. It must not fail open then.
     """
 
     def __init__(
-        self,
-        path: str,
-        fields: dict[str, Any],
-        idempotency_key: str | bool | None,
-        max_wait: float | None,
+        self, path: str, fields: dict[str, Any], idempotency_key: str | None, max_wait: float | None
     ) -> None:
         if max_wait is not None and not max_wait >= 0:
             raise ValueError(f"got max_wait={max_wait!r}, want at least 0 seconds")
-        self._path, self._fields = path, {**fields, "poll_ms": 0}
+        if idempotency_key is not None and not isinstance(idempotency_key, str):
+            raise TypeError("an idempotency_key must be a str; the client's own retries need none")
+        self._path, self.fields, self._key = path, encode(fields), idempotency_key
         self._gives_up_at = now() + min(max_wait, _ENDLESS) if max_wait else None
         if max_wait == 0:
-            self._fields["wait_ms"] = 0
-        self._key = idempotency_key if isinstance(idempotency_key, str) else None
+            self.fields["wait_ms"] = 0
         # The caller's own key promises that the request is charged only once.
         self._drops_late_turns = bool(max_wait) and not self._key
-        if idempotency_key is True or self._drops_late_turns:
-            self._key = uuid.uuid4().hex
         self.has_waited, self._grace = False, 0.0
-        self.request = self._create_request()
+        self._request_id: str | None = None
+        is_plain_check = path == "/v1/check" and not max_wait and not self._key
+        self.request = None if is_plain_check else self._create_request()
 
     async def run(self, cluster: Cluster, io: IO) -> Response:
         """Returns the final response. It raises RefusalError or APIError."""
-        first = self.request
-        response = await cluster.call(first, io)
+        if self.request:
+            response = await cluster.call(self.request, io)
+        else:
+            response = await check_once(cluster, io, self.fields)
         if not self._must_wait(cluster, response):
             return response
-        # The request has its stamp, so it keeps its order even if it has to wait for a slot.
-        slots = cluster.find_waiter_slots(first, io)
-        first.deadline = gives_up_at = self._gives_up_at or 0
-        try:
-            await slots.take(first, io)
+        # The request has its stamp, so it keeps its order even while it waits in this process.
+        gives_up_at = self._gives_up_at or 0
+        with Place(io, self.fields, gives_up_at) as place:
             while True:
-                self.request = self._create_request(min(gives_up_at, now() + _MAX_POLL))
+                may_be_held = await place.wait(response.body["retry_after_ms"] / 1000)
+                wait_until = min(gives_up_at, now() + _MAX_POLL)
+                self.request = self._create_request(wait_until, is_poll=not may_be_held)
                 response = await cluster.call(self.request, io)
                 if not self._must_wait(cluster, response):
                     return response
-        finally:
-            slots.give_back(first)
 
     def _must_wait(self, cluster: Cluster, response: Response) -> bool:
         """Reports whether the request needs another call after a response, and prepares that."""
@@ -76,12 +76,12 @@ class Admission:
         node_time = cluster.node_clock.observe(status, response.sent_at)
         is_late = node_time > status.get("proceed_by_ms", math.inf) / 1000 + self._grace
         if is_late and self._drops_late_turns:
-            give_back(cluster, response.body.get("id"), self._fields)
-            self._key, self._grace = None, max(_FIRST_GRACE, 2 * self._grace)
+            give_back(cluster, response.body.get("id"), self.fields)
+            self._request_id, self._grace = None, max(_FIRST_GRACE, 2 * self._grace)
         elif not status["queued"]:
             return False
-        self.has_waited, self._key = True, self._key or uuid.uuid4().hex
-        self._fields["arrival_us"] = status["arrival_us"]
+        self.has_waited = True
+        self.fields["arrival_us"] = status["arrival_us"]
         self._gives_up_at = self._gives_up_at or now() + status["wait_ms"] / 1000
         return True
 
@@ -91,17 +91,20 @@ class Admission:
 
     def create_withdrawal(self) -> Request:
         """Returns a call that charges nothing, and gets the response to a turn that has come."""
-        self._fields["wait_ms"], self._gives_up_at = 0, None
+        self.fields["wait_ms"], self._gives_up_at = 0, None
         withdrawal = self._create_request()
         withdrawal.first_sent_at = now()
         return withdrawal
 
-    def _create_request(self, wait_until: float = -math.inf) -> Request:
+    def _create_request(self, wait_until: float = -math.inf, *, is_poll: bool = False) -> Request:
+        if not self._key and not self._request_id:
+            self._request_id = create_request_id()
         return Request(
             self._path,
-            self._fields,
+            {**self.fields, "poll_ms": 0, "request_id": self._request_id},
             idempotency_key=self._key,
             wait_until=wait_until,
+            is_poll=is_poll,
             gives_up_at=self._gives_up_at,
             repeatable_for=MAX_TIMEOUT,
         )

@@ -3,6 +3,7 @@
 // the client sends a field that is not set.
 
 import com.fasterxml.jackson.annotation.JsonInclude;
+import com.fasterxml.jackson.core.JsonProcessingException;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
@@ -55,6 +56,27 @@ public class Calls {
     want(1L, decisions.peek(new PlanSubject().policy("api").key(key)).getRemaining());
     var debit = decisions.debit(new DebitRequest().policy("api").key(key).cost(2L), null);
     want("LIMIT", debit.getReason());
+    want("LIMIT", readDenial(decisions, check).getReason());
+
+    var batch = new ChecksRequest().sequence(key.replace("-", "")).number(1L).nonce(1L);
+    batch.addChecksItem(new BatchedCheck().policy("units").key(key).cost(defaultAmount));
+    // The generated client reads only the first line of the response, which may have no result.
+    want(true, decisions.checkBatch(batch).getResults() != null);
+  }
+
+  // A denial has the status 429, for which the generated client throws an exception with the body.
+  CheckResponse readDenial(DecisionsApi decisions, CheckRequest check) {
+    try {
+      throw new AssertionError("got " + decisions.check(check, null) + ", want a denial");
+    } catch (ApiException denial) {
+      want(429, denial.getCode());
+      want(true, denial.getResponseHeaders().firstValue("RateLimit").isPresent());
+      try {
+        return client.getObjectMapper().readValue(denial.getResponseBody(), CheckResponse.class);
+      } catch (JsonProcessingException error) {
+        throw new AssertionError(error);
+      }
+    }
   }
 
   void callReservations() throws ApiException {
