@@ -107,8 +107,8 @@ func TestRunClients(t *testing.T) {
 		t.Fatal(err)
 	}
 	text, err := os.ReadFile(page)
-	if rows := regexp.MustCompile(`\| [1-9][\d,.]* µs \|`).FindAll(text, -1); len(rows) != 10 {
-		t.Errorf("got %d rows with a processor time, want 10 (%v):\n%s", len(rows), err, text)
+	if rows := regexp.MustCompile(`\| [1-9][\d,.]* µs \|`).FindAll(text, -1); len(rows) != 14 {
+		t.Errorf("got %d rows with a processor time, want 14 (%v):\n%s", len(rows), err, text)
 	}
 }
 

@@ -18,14 +18,11 @@ import (
 // part of the default run, and it replaces only its own table of the performance page.
 const Clients = "clients"
 
-// The libraries with which the packages are compared, as pip and npm name their versions.
+// The libraries with which the packages are compared, and the web frameworks, as pip and npm name their versions.
 var (
-	pythonPeers = []string{"limits==5.8.0", "redis==8.2.1"}
-	nodePeers   = []string{"rate-limiter-flexible@11.7.1", "ioredis@6.2.0"}
+	pythonPeers = []string{"limits==5.8.0", "redis==8.2.1", "slowapi==0.1.10", "fastapi==0.171.0", "uvicorn[standard]==0.59.1"}
+	nodePeers   = []string{"rate-limiter-flexible@11.7.1", "ioredis@6.2.0", "express@5.3.0"}
 )
-
-// clientKeys is so small that the keys of one caller are busy, and the nodes decide them from leases.
-const clientKeys = 4
 
 //go:embed callers
 var callerScripts embed.FS
@@ -36,27 +33,38 @@ type clientLoad struct {
 	callers int
 	// argv is relative to the directory in which the clients are installed.
 	argv []string
+	// isApp is true if argv starts an appProcess, and false if it starts a callerProcess.
+	isApp bool
+}
+
+// A measurable is the process of a clientLoad.
+type measurable interface {
+	// measure returns a sample whose processor time is that of the process.
+	measure(ctx context.Context, callers int, d time.Duration) (sample, error)
+	stop()
 }
 
 // clientLoads returns the rows of the table, with each package next to its peer.
 func clientLoads() (loads []clientLoad) {
-	python := func(mode string) func(string) []string {
-		return func(library string) []string { return []string{"venv/bin/python", "callers/caller.py", library, mode} }
-	}
-	node := func(library string) []string { return []string{"node", "callers/caller.mjs", library} }
-	add := func(runtime, peer string, callers int, argv func(library string) []string) {
+	// The scripts take the library as their first argument.
+	add := func(runtime, peer string, callers int, interpreter, script string, args ...string) {
 		if callers > 1 {
 			runtime += fmt.Sprintf(", %d callers", callers)
 		}
-		loads = append(loads,
-			clientLoad{runtime + ": tkcoord", callers, argv("tkcoord")},
-			clientLoad{runtime + ": " + peer + " with Redis", callers, argv("redis")})
+		load := func(name, library string) clientLoad {
+			argv := append([]string{interpreter, "callers/" + script, library}, args...)
+			return clientLoad{runtime + ": " + name, callers, argv, strings.HasPrefix(script, "app.")}
+		}
+		loads = append(loads, load("tkcoord", "tkcoord"), load(peer+" with Redis", "redis"))
 	}
-	add("Python, blocking", "`limits`", 1, python("blocking"))
-	add("Python, asyncio", "`limits`", 1, python("asyncio"))
-	add("Python, asyncio", "`limits`", checkCallers, python("asyncio"))
-	add("Node.js", "rate-limiter-flexible", 1, node)
-	add("Node.js", "rate-limiter-flexible", checkCallers, node)
+	const python = "venv/bin/python"
+	add("Python, blocking", "`limits`", 1, python, "caller.py", "blocking")
+	add("Python, asyncio", "`limits`", 1, python, "caller.py", "asyncio")
+	add("Python, asyncio", "`limits`", checkCallers, python, "caller.py", "asyncio")
+	add("FastAPI", "slowapi", checkCallers, python, "app.py")
+	add("Node.js", "rate-limiter-flexible", 1, "node", "caller.mjs")
+	add("Node.js", "rate-limiter-flexible", checkCallers, "node", "caller.mjs")
+	add("Express", "rate-limiter-flexible", checkCallers, "node", "app.mjs")
 	return loads
 }
 
@@ -64,6 +72,10 @@ func clientLoads() (loads []clientLoad) {
 func (c *Config) clients(ctx context.Context, r *Report) error {
 	if c.Redis == "" {
 		r.Skipped = append(r.Skipped, "the clients, which are compared with "+noRedis)
+		return nil
+	}
+	if c.Wrk == "" {
+		r.Skipped = append(r.Skipped, "the clients, whose applications are loaded by "+noWrk)
 		return nil
 	}
 	dir := filepath.Join(c.Dir, "installed")
@@ -74,7 +86,9 @@ func (c *Config) clients(ctx context.Context, r *Report) error {
 	for _, peer := range slices.Concat(pythonPeers, nodePeers) {
 		r.Others = append(r.Others, strings.NewReplacer("==", " ", "@", " ").Replace(peer))
 	}
-	cl, err := startCluster(ctx, c, Clients, "--api=127.0.0.1:0")
+	single := *c
+	single.Nodes, single.standalone = 1, true
+	cl, err := startCluster(ctx, &single, Clients, "--api=127.0.0.1:0", "--insecure")
 	if err != nil {
 		return err
 	}
@@ -90,7 +104,7 @@ func (c *Config) clients(ctx context.Context, r *Report) error {
 	defer redis.stop()
 	rows, err := c.measureClients(ctx, dir, []string{
 		"TKCOORD_URLS=http://" + strings.Join(addresses, ",http://"), "BENCH_REDIS=redis://" + redis.clients[0],
-		"BENCH_POLICY=" + defaultPolicy, fmt.Sprint("BENCH_LIMIT=", strictLimit), fmt.Sprint("BENCH_KEYS=", clientKeys),
+		"BENCH_POLICY=" + strictPolicy, fmt.Sprint("BENCH_LIMIT=", strictLimit), fmt.Sprint("BENCH_KEYS=", strictKeys),
 	})
 	r.Rows = append(r.Rows, rows...)
 	return err
@@ -99,9 +113,13 @@ func (c *Config) clients(ctx context.Context, r *Report) error {
 // measureClients lets all loads take turns, and returns the round with the median processor time of each.
 func (c *Config) measureClients(ctx context.Context, dir string, env []string) (rows []Row, _ error) {
 	loads := clientLoads()
-	callers, samples := make([]*callerProcess, len(loads)), make([][]sample, len(loads))
+	callers, samples := make([]measurable, len(loads)), make([][]sample, len(loads))
 	for i, load := range loads {
-		started, err := c.startCaller(ctx, dir, env, load.argv)
+		start := c.startCaller
+		if load.isApp {
+			start = c.startApp
+		}
+		started, err := start(ctx, dir, env, load.argv)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", load.name, err)
 		}
@@ -110,11 +128,11 @@ func (c *Config) measureClients(ctx context.Context, dir string, env []string) (
 	}
 	for range c.Rounds {
 		for i, load := range loads {
-			// In the first turn, which does not count, the connections are opened and the keys get their leases.
+			// In the first turn, which does not count, the connections are opened.
 			var s sample
 			for range 2 {
 				var err error
-				s, err = callers[i].measure(load.callers, c.Duration)
+				s, err = callers[i].measure(ctx, load.callers, c.Duration)
 				if err != nil {
 					return nil, fmt.Errorf("%s: %w", load.name, err)
 				}
@@ -160,10 +178,16 @@ type callerProcess struct {
 	results *json.Decoder
 }
 
-func (c *Config) startCaller(ctx context.Context, dir string, env, argv []string) (*callerProcess, error) {
+// newClientCommand returns the command for a clientLoad, whose only settings for tkcoord are those in env.
+func (c *Config) newClientCommand(ctx context.Context, dir string, env, argv []string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
 	inherited := slices.DeleteFunc(os.Environ(), func(variable string) bool { return strings.HasPrefix(variable, "TKCOORD_") })
 	cmd.Dir, cmd.Env, cmd.Stderr = dir, append(inherited, env...), c.Progress
+	return cmd
+}
+
+func (c *Config) startCaller(ctx context.Context, dir string, env, argv []string) (measurable, error) {
+	cmd := c.newClientCommand(ctx, dir, env, argv)
 	input, err := cmd.StdinPipe()
 	if err != nil {
 		return nil, err
@@ -175,8 +199,8 @@ func (c *Config) startCaller(ctx context.Context, dir string, env, argv []string
 	return &callerProcess{cmd, input, json.NewDecoder(output)}, cmd.Start()
 }
 
-// measure returns a sample whose processor time is that of the caller's process.
-func (p *callerProcess) measure(callers int, d time.Duration) (sample, error) {
+// measure implements measurable.
+func (p *callerProcess) measure(_ context.Context, callers int, d time.Duration) (sample, error) {
 	if _, err := fmt.Fprintln(p.input, callers, d.Milliseconds()); err != nil {
 		return sample{}, err
 	}
@@ -195,7 +219,9 @@ func (p *callerProcess) measure(callers int, d time.Duration) (sample, error) {
 	return s, nil
 }
 
-func (p *callerProcess) stop() {
-	_ = p.cmd.Process.Kill() // The process may have exited.
-	_ = p.cmd.Wait()         // The error only reports the signal.
+func (p *callerProcess) stop() { killCommand(p.cmd) }
+
+func killCommand(cmd *exec.Cmd) {
+	_ = cmd.Process.Kill() // The process may have exited.
+	_ = cmd.Wait()         // The error only reports the signal.
 }

@@ -75,7 +75,7 @@ func (c *Config) compareWithSyncedRedis(ctx context.Context, cl *cluster, r *Rep
 	}
 	t.onClose(g.stop)
 	t.addTwice(syncedRedis, g.cpu, func(ctx context.Context, _ int, key string) error { return g.check(ctx, key) })
-	if err := errors.Join(t.enterSDK(ctx, cl), t.enterUnary(cl, nil), t.enterHTTP(ctx, cl)); err != nil {
+	if err := errors.Join(t.enterSDK(ctx, cl), t.enterUnary(cl, nil), t.enterHTTP(ctx, cl), t.enterHTTPBatches(ctx, cl)); err != nil {
 		return err
 	}
 	return t.run(ctx, c, r)

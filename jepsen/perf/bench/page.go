@@ -87,9 +87,9 @@ var pageTables = []pageTable{
 
 // oneNodeTables lists the tables of the measurement OneNode.
 var oneNodeTables = []pageTable{
-	{"one-node-checks", loadLayout, []string{sdkChecks, unaryChecks, httpChecks, busyHTTPChecks, syncedRedis}},
+	{"one-node-checks", loadLayout, []string{sdkChecks, unaryChecks, httpChecks, batchedHTTPChecks, busyHTTPChecks, syncedRedis}},
 	{"one-node-one-caller", latencyLayout, []string{
-		sdkChecks + oneCaller, unaryChecks + oneCaller, httpChecks + oneCaller, syncedRedis + oneCaller,
+		sdkChecks + oneCaller, unaryChecks + oneCaller, httpChecks + oneCaller, batchedHTTPChecks + oneCaller, syncedRedis + oneCaller,
 	}},
 	{"one-node-restarts", restartLayout, []string{afterStop, afterCrash, afterLoadedStop}},
 }

@@ -19,6 +19,7 @@ const (
 	sdkChecks           = "tkcoord, Go SDK"
 	unaryChecks         = "tkcoord, gRPC"
 	httpChecks          = "tkcoord, HTTP"
+	batchedHTTPChecks   = "tkcoord, HTTP, batches"
 	wrkChecks           = "tkcoord, HTTP from wrk"
 	envoyChecks         = "tkcoord, Envoy's service"
 	busyHTTPChecks      = "tkcoord, HTTP, busy keys"
@@ -47,6 +48,7 @@ var strictRatios = []struct{ ours, theirs string }{
 	{sdkChecks, syncedRedis},
 	{unaryChecks, syncedRedis},
 	{httpChecks, syncedRedis},
+	{batchedHTTPChecks, syncedRedis},
 	{busyHTTPChecks, syncedRedis},
 }
 
