@@ -186,7 +186,7 @@ func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err err
 	if err != nil {
 		return err
 	}
-	if o.measuresOnly(bench.OneNode) {
+	if o.measuresOnly(bench.OneNode) || o.measuresOnly(bench.Clients) {
 		o.cfg.Nodes = 1 // The report names the number of nodes.
 	}
 	o.cfg.Progress = stderr
