@@ -17,11 +17,6 @@ export function randomUUID(): string {
   return (nodeCrypto ?? crypto).randomUUID();
 }
 
-export function randomBytes(length: number): Uint8Array {
-  const bytes = new Uint8Array(length);
-  return nodeCrypto ? nodeCrypto.randomFillSync(bytes) : crypto.getRandomValues(bytes);
-}
-
 /** Returns the first 64 bits of a text's SHA-256 hash. */
 export async function digestOf(text: string): Promise<bigint> {
   if (nodeCrypto) return nodeCrypto.createHash("sha256").update(text).digest().readBigUInt64BE();

@@ -1,7 +1,7 @@
 // The numbers by which the cluster recognizes a retried batch of checks. The Python package follows
 // the same rules, and docs/reference/http.md has the protocol.
 
-import { randomBytes } from "./runtime.js";
+import { randomUUID } from "./runtime.js";
 import { now } from "./waiting.js";
 
 /** Each check of a batch repeats the list of the open batches in the cluster's log. */
@@ -37,8 +37,9 @@ export class Batch {
       sequence: sequence.id,
       epochs: this.#epochs,
       number: this.#number,
-      // Unlike Math.random, this differs between the clones of a machine.
-      nonce: randomBytes(6).reduce((sum, byte) => sum * 256 + byte, 0),
+      // The time in ns differs between the clones of a machine, unlike Math.random. Random bytes
+      // from the system would make a lone check a tenth dearer.
+      nonce: Math.floor(now() * 1e6) % Number.MAX_SAFE_INTEGER,
       unacknowledged: sequence.open.size > 0 ? [...sequence.open.keys()] : undefined,
     }).slice(0, -1);
     if (openChecks > 0) sequence.open.set(this.#number, now());
@@ -92,7 +93,7 @@ export class Sequences {
       }
       if (sequence.open.size < MAX_OPEN_BATCHES) return new Batch(this.#all, sequence, size);
     }
-    const id = Array.from(randomBytes(16), (byte) => byte.toString(16).padStart(2, "0")).join("");
+    const id = randomUUID().replaceAll("-", "");
     const sequence: Sequence = { id, epochs: [], lastNumber: 0, open: new Map() };
     this.#all.add(sequence);
     return new Batch(this.#all, sequence, size);
