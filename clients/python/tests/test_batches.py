@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -115,6 +116,66 @@ async def test_a_slow_check_delays_no_other(async_client: AsyncClient, network: 
     assert await slow
     assert (network.bodies[-1]["positions"], network.bodies[-1].get("first_attempt")) == ([2], None)
     assert (await async_client.keys.get("exact", "ann")).used == 8
+
+
+async def test_many_slow_checks_leave_slots(async_client: AsyncClient, network: Network) -> None:
+    is_released = asyncio.Event()
+
+    async def withhold_slow_results(exchange: Exchange, forward: Forward) -> Reply:
+        if b"slow" not in (exchange.body or b""):
+            return await forward()
+        if exchange.on_line is None:  # The check is alone.
+            await is_released.wait()
+            return await forward()
+        exchange.on_line = lambda _: None
+        return await forward()
+
+    network.interfere = withhold_slow_results
+    slow = asyncio.gather(*(async_client.check("exact", "slow") for _ in range(200)))
+    while sum("positions" in body for body in network.bodies) < 64:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    assert all(await asyncio.gather(*(async_client.check("exact", "ann") for _ in range(3))))
+    is_released.set()
+    assert all(await slow)
+    assert (await async_client.keys.get("exact", "slow")).used == 200
+
+
+async def test_open_requests_pace_batches(async_client: AsyncClient, network: Network) -> None:
+    is_released = asyncio.Event()
+
+    async def keep_open(exchange: Exchange, forward: Forward) -> Reply:
+        reply = await forward()
+        await is_released.wait()
+        return reply
+
+    network.interfere = keep_open
+    lone = asyncio.create_task(async_client.check("exact", "ann"))
+    await asyncio.sleep(0)
+    for _ in range(48):
+        await async_client.check("exact", "ann")
+    began = time.monotonic()
+    for _ in range(10):
+        await async_client.check("exact", "ann")
+    assert time.monotonic() - began > 0.3
+    is_released.set()
+    assert await lone
+
+
+async def test_a_paused_key_leaves_slots(async_client: AsyncClient, network: Network) -> None:
+    await async_client.pause("fast", "partner", 600)
+    jobs = asyncio.gather(
+        *(
+            async_client.wait(
+                "exact", tenant, also=[{"policy": "fast", "key": "partner"}], max_wait=3600
+            )
+            for tenant in range(300)
+        )
+    )
+    while len({body["key"] for body in network.bodies if "arrival_us" in body}) < 300:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    assert len({body["key"] for body in network.bodies if body["poll_ms"]}) == 86
+    await async_client.keys.unblock("fast", "partner")
+    await jobs
 
 
 async def test_a_clone_begins_a_sequence(async_client: AsyncClient, network: Network) -> None:

@@ -363,8 +363,56 @@ asyncio.run(main())
 CROWD_OF_TURNS = CROWD.format(job="take_turn", obstacle="pause")
 CROWD_OF_PERMITS = CROWD.format(job="take_permit", obstacle="occupy")
 
+# Each round of the event loop takes half the timeout, and a call needs several rounds.
+SLOW_LOOP = """
+import asyncio, time, tkcoord
+client = tkcoord.AsyncClient(timeout=1)
+async def main():
+    await client.peek("fast", "ann")
+    jobs = asyncio.gather(*(client.wait("fast", key, max_wait=120) for key in range(20)))
+    for _ in range(8):
+        time.sleep(0.5)
+        await asyncio.sleep(0)
+    await jobs
+asyncio.run(main())
+"""
+
+# Together, the loops have had more calls in progress than the process has files.
+MANY_LOOPS = """
+import asyncio, resource, tkcoord
+resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+client = tkcoord.AsyncClient()
+async def burst():
+    await asyncio.gather(*(client.peek("api", "ann") for _ in range(128)))
+runners = [asyncio.Runner() for _ in range(12)]
+for runner in runners:
+    runner.run(burst())
+for runner in runners:
+    runner.close()
+"""
+
+# A proxy cuts its first response to a check within the headers.
+CUT_HEADERS = """
+import os, select, socket, socketserver, threading, tkcoord, urllib.parse
+node, cuts = urllib.parse.urlsplit(os.environ["TKCOORD_URLS"]), [20]
+class Proxy(socketserver.BaseRequestHandler):
+    def handle(self):
+        with socket.create_connection((node.hostname, node.port)) as upstream:
+            peers, is_check = {upstream: self.request, self.request: upstream}, False
+            while data := (source := select.select(peers, [], [])[0][0]).recv(65536):
+                if is_check and cuts:
+                    return self.request.sendall(data[: cuts.pop()])
+                is_check = data.startswith(b"POST")
+                peers[source].sendall(data)
+proxy = socketserver.ThreadingTCPServer(("127.0.0.1", 0), Proxy)
+proxy.daemon_threads = True
+threading.Thread(target=proxy.serve_forever, daemon=True).start()
+assert tkcoord.Client(urls=f"http://127.0.0.1:{proxy.server_address[1]}").check("exact", "ann")
+assert not cuts and tkcoord.Client().keys.get("exact", "ann").used == 1
+"""
+
 PROGRAMS = ["FORK", "GENERATORS", "SIGNALS", "GEVENT", "EVENTLET", "FROZEN_TIME", "LOOPS"]
-PROGRAMS += ["CROWD_OF_TURNS", "CROWD_OF_PERMITS"]
+PROGRAMS += ["CROWD_OF_TURNS", "CROWD_OF_PERMITS", "SLOW_LOOP", "MANY_LOOPS", "CUT_HEADERS"]
 
 
 @pytest.mark.parametrize("program", [globals()[name] for name in PROGRAMS], ids=PROGRAMS)

@@ -38,7 +38,13 @@ const MAX_ITEM_LENGTH = 8 << 10;
  */
 const MAX_UNANSWERED = 2;
 const MAX_DELAY_MS = 10;
-/** With these reasons, a node says that a batch cannot have a check, and has not counted it. */
+/**
+ * A slow check keeps the request of its batch open, and a first attempt lasts up to 2.5 seconds.
+ * While this many requests are open, batches leave at this interval, so that slots remain for them.
+ */
+const MANY_OPEN = 48;
+const DELAY_WITH_MANY_OPEN_MS = 40;
+/** With these reasons, a node says that it will never execute a check in its present batch. */
 const REFUSALS: unknown[] = ["SEQUENCE_EPOCH", "BATCH_REUSED", "EXHAUSTED"];
 
 /** One element of a line of the response, with the names of the API. */
@@ -107,7 +113,8 @@ class Checks {
   /** The number of the checks that have an item. */
   #inProgress = 0;
   #queue: Item[] = [];
-  /** The number of the shared attempts that have no results yet. */
+  /** The numbers of the shared attempts that have not ended, and of those without results. */
+  #open = 0;
   #unanswered = 0;
   /** True while a shared attempt has begun, but has not taken the queue yet. */
   #hasNext = false;
@@ -199,8 +206,16 @@ class Checks {
 
   #schedule(): void {
     if (this.#hasNext || this.#queue.length === 0) return;
-    if (this.#unanswered < MAX_UNANSWERED || this.#queue.length >= MAX_ITEMS) this.#startAttempt();
-    else this.#stopTimer ??= startTimer(() => this.#startAttempt(), MAX_DELAY_MS);
+    const delayMs = this.#chooseDelayMs();
+    if (delayMs === 0) this.#startAttempt();
+    else this.#stopTimer ??= startTimer(() => this.#startAttempt(), delayMs);
+  }
+
+  /** Returns for how long the next batch collects checks at most. */
+  #chooseDelayMs(): number {
+    if (this.#queue.length >= MAX_ITEMS) return 0;
+    if (this.#open >= MANY_OPEN) return DELAY_WITH_MANY_OPEN_MS;
+    return this.#unanswered >= MAX_UNANSWERED ? MAX_DELAY_MS : 0;
   }
 
   /** Sends the queue once the event loop has run the callbacks that are due now. */
@@ -208,7 +223,8 @@ class Checks {
     this.#stopTimer?.();
     this.#stopTimer = undefined;
     this.#hasNext = true;
-    const deadline = this.#queue[0]?.deadline ?? LONG_AGO;
+    this.#open++;
+    const deadline = this.#queue.reduce((first, item) => Math.min(first, item.deadline), Infinity);
     const stalledMs = measureStalls(deadline);
     runSoon(() => void this.#sendQueue(deadline, stalledMs));
   }
@@ -249,8 +265,9 @@ class Checks {
         noteAnswer();
       },
     };
-    // If there is no attempt, each check finds out for itself why, and reports that to its caller.
+    // If there is no attempt, each check tries alone, and gets its own error.
     let failed = await this.cluster.attemptOnce(request).catch(() => undefined);
+    this.#open--;
     // After the status 200, a check without a result has lost its response.
     if (failed?.response?.status === 200) failed = { node: failed.node, response: undefined };
     const stallMs = stalledMs();

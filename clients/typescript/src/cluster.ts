@@ -13,8 +13,12 @@ import { LONG_AGO, measureStalls, now, Slots, sleep, Waiters, waitFor } from "./
 const LASTING_REASONS: unknown[] = ["PARENT_UNREACHABLE", "NO_SPACE"];
 /** A request keeps its slot while it pauses before a retry, so overload slows down all calls. */
 const MAX_REQUESTS = 128;
-/** The same bound for the short calls of the callers that wait for turns or permits. */
+/**
+ * Two kinds of calls have bounds of their own, because they may be many and must not delay the rest:
+ * the short calls of callers that wait, and the checks that have got no result from their batches.
+ */
 const MAX_POLLS = 64;
+const MAX_STRAGGLERS = 64;
 const MAX_BODY_BYTES = 128 << 10;
 const MAX_PATIENCE_MS = 500;
 const MAX_FIRST_ATTEMPT_MS = 2500;
@@ -252,6 +256,7 @@ export class Cluster {
   readonly #news = new Waiters();
   readonly #slots = new Slots(MAX_REQUESTS);
   readonly #pollSlots = new Slots(MAX_POLLS);
+  readonly #stragglerSlots = new Slots(MAX_STRAGGLERS);
   #probedAt = LONG_AGO;
   #warnedAt = LONG_AGO;
   /** Since when no node has been usable, or Infinity. */
@@ -321,7 +326,7 @@ export class Cluster {
     };
     const isRenewal = request.path.endsWith("/renew");
     const slots = isRenewal ? undefined : this.#chooseSlots(request);
-    if (request.failed) await pauseAfter(request.failed);
+    let { failed } = request;
     while (now() < retries.deadline) {
       signal?.throwIfAborted();
       const credentials = this.#credentials.read();
@@ -336,6 +341,11 @@ export class Cluster {
         continue;
       }
       try {
+        if (failed) {
+          await pauseAfter(failed);
+          failed = undefined;
+          continue;
+        }
         const message = messageOf(request, fields, credentials, !retries.hasAttempted);
         retries.hasAttempted = true;
         const attempt = { node, response: await this.#attempt(node, request, message, retries) };
@@ -351,6 +361,7 @@ export class Cluster {
   /** Returns the slots that bound a request. The waiting room bounds the calls that a node holds. */
   #chooseSlots(request: Request): Slots | undefined {
     if (remainingHold(request)) return undefined;
+    if (request.failed) return this.#stragglerSlots;
     return request.givesUpAt !== undefined || remainingWait(request)
       ? this.#pollSlots
       : this.#slots;

@@ -107,7 +107,7 @@ export async function openPermit(
 /** Returns a grant, or a refusal that the rest of the wait cannot change. */
 async function awaitGrant(lease: Lease, settings: Settings, request: Request): Promise<api.Permit> {
   const until = request.waitUntil ?? 0;
-  const place = new Place(request.fields, until);
+  const place = new Place(settings, request.fields, until);
   try {
     for (;;) {
       const mayBeHeld = await place.wait(0, request.signal);

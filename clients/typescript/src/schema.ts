@@ -244,7 +244,7 @@ export interface components {
             firstAttempt?: boolean;
             /**
              * Format: int64
-             * @description A random number, which a retry repeats.
+             * @description A number that no clone of the sender would choose.
              */
             nonce: number;
             /**

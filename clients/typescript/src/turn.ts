@@ -109,7 +109,7 @@ export class Admission {
     request.signal = signal;
     // The request has its stamp, so it keeps its order even while it waits in this process.
     const givesUpAt = request.givesUpAt ?? 0;
-    const place = new Place(request.fields, givesUpAt);
+    const place = new Place(settings, request.fields, givesUpAt, response.body.bindingPolicy);
     try {
       do {
         request.isPoll = !(await place.wait(response.body.retryAfterMs, signal));

@@ -7,6 +7,7 @@ import { createServer, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import { type TestContext, test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Client } from "tkcoord";
 import { testClusters } from "../dist/cluster.js";
@@ -17,6 +18,9 @@ interface Body {
   positions?: number[];
   unacknowledged?: number[];
   request_id?: string;
+  key?: string;
+  arrival_us?: number;
+  poll_ms?: number;
 }
 
 /** Sends the response to a batch. The argument forward returns the node's response. */
@@ -27,6 +31,7 @@ async function startNetwork(t: TestContext) {
   testClusters.pop();
   const bodies: Body[] = [];
   const interferences: Interference[] = [];
+  const retries = { gate: Promise.resolve() };
   const server = createServer(async (req, res) => {
     const body = req.method === "POST" ? await text(req) : undefined;
     if (req.url?.startsWith("/v1/check")) bodies.push(JSON.parse(body ?? ""));
@@ -38,6 +43,7 @@ async function startNetwork(t: TestContext) {
     };
     const isShared = (bodies.at(-1)?.checks?.length ?? 0) > 1 && req.url === "/v1/checks";
     const interfere = isShared ? interferences.shift() : undefined;
+    if (body?.includes('"positions"')) await retries.gate;
     if (interfere) await interfere(res, forward);
     else res.end(await forward());
   });
@@ -51,7 +57,7 @@ async function startNetwork(t: TestContext) {
   const burst = (length: number, key = "ann") =>
     Array.from({ length }, () => client.check("exact", key));
   const used = async (key = "ann") => (await client.keys.get("exact", key)).used;
-  return { client, bodies, interferences, takeSizes, burst, used };
+  return { client, bodies, interferences, retries, takeSizes, burst, used };
 }
 
 test("a burst shares requests", async (t) => {
@@ -112,6 +118,57 @@ test("a slow check delays no other", async (t) => {
   assert((await checks[3])?.allowed);
   assert.deepEqual(bodies.at(-1)?.positions, [2]);
   assert.equal(await used(), 8);
+});
+
+test("many slow checks leave slots", async (t) => {
+  const { bodies, interferences, retries, burst, used } = await startNetwork(t);
+  let openGate = () => {};
+  retries.gate = new Promise((resolve) => {
+    openGate = resolve;
+  });
+  interferences.push(async (res, forward) => {
+    await forward();
+    res.end('{"results": []}\n');
+  });
+  const slow = burst(200, "slow");
+  while (bodies.filter(({ positions }) => positions).length < 64) await setTimeout(10);
+  await Promise.all(burst(3));
+  openGate();
+  await Promise.all(slow);
+  assert.equal(await used("slow"), 200);
+});
+
+test("open requests pace batches", async (t) => {
+  const { interferences, burst } = await startNetwork(t);
+  const streams: ServerResponse[] = [];
+  const sendBatches = async (count: number) => {
+    const began = performance.now();
+    for (let i = 0; i < count; i++) {
+      interferences.push(async (res, forward) => streams.push(res) && res.write(await forward()));
+      await Promise.all(burst(3));
+    }
+    return performance.now() - began;
+  };
+  await sendBatches(48);
+  const elapsedMs = await sendBatches(10);
+  // A first attempt ends after 2.5 seconds, so a slow machine has fewer open requests.
+  assert(elapsedMs > 300 || streams.some((stream) => stream.destroyed));
+});
+
+test("a paused key leaves slots", async (t) => {
+  const { client, bodies } = await startNetwork(t);
+  await client.pause("fast", "partner", 600);
+  const options = { also: [{ policy: "fast", key: "partner" }], maxWaitMs: 3_600_000 };
+  const jobs = Array.from({ length: 300 }, (_, tenant) => client.wait("exact", tenant, options));
+  const countTenants = (matches: (body: Body) => unknown) =>
+    new Set(bodies.filter(matches).map(({ key }) => key)).size;
+  while (countTenants((body) => body.arrival_us) < 300) await setTimeout(10);
+  assert.equal(
+    countTenants((body) => body.poll_ms),
+    86,
+  );
+  await client.keys.unblock("fast", "partner");
+  await Promise.all(jobs);
 });
 
 test("without room, a check has an ID", async (t) => {

@@ -4,11 +4,18 @@ import asyncio
 import atexit
 import contextlib
 import os
+from collections import deque
 from collections.abc import AsyncGenerator, Callable
 
 import aiohttp
 
+from tkcoord._background import now
 from tkcoord._exchange import IDLE_TIMEOUT, AbandonedError, BrokenError, Exchange, Node, Reply
+
+# Event loops cannot share connections, so the bounds on calls do not bound the idle connections.
+# Once all pools together keep this many, a new connection is closed after its response, unless its
+# own pool keeps fewer than the second number.
+_MAX_KEPT, _MIN_KEPT_OF_POOL = 384, 8
 
 
 class _LoopSignal:
@@ -36,6 +43,9 @@ class _Pool:
     def __init__(self, node: Node, exchange: Exchange) -> None:
         self.node, self.generation = node, node.generation
         self.exchanges_in_progress = 0
+        # aiohttp does not tell how many connections it keeps, so the pool counts those that are in
+        # use, and notes when each of the others became idle. aiohttp reuses the oldest first.
+        self._kept_in_use, self._idle_since = 0, deque[float]()
         # The rules for failover set the bounds and the timeouts.
         self.session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(
@@ -44,6 +54,31 @@ class _Pool:
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(),
         )
+
+    def count_kept(self) -> int:
+        """Returns how many connections stay open. Any thread may call it."""
+        expired_at = now() - IDLE_TIMEOUT
+        return self._kept_in_use + sum(since > expired_at for since in list(self._idle_since))
+
+    def begin_exchange(self) -> bool:
+        """Notes that an exchange begins, and reports whether its connection may stay open."""
+        self.exchanges_in_progress += 1
+        while self._idle_since and self._idle_since[0] <= now() - IDLE_TIMEOUT:
+            self._idle_since.popleft()
+        if self._idle_since:
+            self._idle_since.popleft()
+        elif self._kept_in_use >= _MIN_KEPT_OF_POOL and _count_kept_in_process() >= _MAX_KEPT:
+            return False
+        self._kept_in_use += 1
+        return True
+
+    def end_exchange(self, may_keep: bool, has_succeeded: bool) -> None:
+        """Notes that an exchange has ended. may_keep is the result of begin_exchange."""
+        self.exchanges_in_progress -= 1
+        if may_keep:
+            self._kept_in_use -= 1
+            if has_succeeded:
+                self._idle_since.append(now())
 
 
 class _LoopPools:
@@ -77,6 +112,10 @@ class _LoopPools:
 
 
 _pools: dict[asyncio.AbstractEventLoop, _LoopPools] = {}
+
+
+def _count_kept_in_process() -> int:
+    return sum(pool.count_kept() for pools in list(_pools.values()) for pool in list(pools.open))
 
 
 async def _add_loop(loop: asyncio.AbstractEventLoop) -> _LoopPools:
@@ -139,7 +178,8 @@ class AsyncIO:
                 timeout.reschedule(0)
 
         timer = loop.call_later(exchange.poll_interval, poll)
-        pool.exchanges_in_progress += 1
+        may_keep, reply = pool.begin_exchange(), None
+        headers = exchange.headers if may_keep else {**exchange.headers, "Connection": "close"}
         try:
             async with asyncio.timeout(None) as timeout:
                 if is_new or len(pools.open) > len(pools.current):
@@ -148,18 +188,19 @@ class AsyncIO:
                     exchange.method,
                     node.url + exchange.target,
                     data=exchange.body,
-                    headers=exchange.headers,
+                    headers=headers,
                     allow_redirects=False,
                 ) as response:
                     body = await _read_body(response, exchange.on_line)
-                    return Reply(response.status, response.headers.items(), body)
+                    reply = Reply(response.status, response.headers.items(), body)
+                    return reply
         except (aiohttp.ClientError, OSError) as error:
             if timeout.expired():
                 raise AbandonedError from None
             raise BrokenError(error) from error
         finally:
             timer.cancel()
-            pool.exchanges_in_progress -= 1
+            pool.end_exchange(may_keep, has_succeeded=reply is not None)
 
     async def sleep(self, seconds: float) -> None:
         """Implements IO."""

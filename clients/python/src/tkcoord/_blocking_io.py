@@ -64,7 +64,11 @@ class Connection:
             target = self._url.path + exchange.target
             self._http.request(exchange.method, target, exchange.body, exchange.headers)
             response = self._http.getresponse()
+            has_length = response.length is not None or response.chunked
             reply = Reply(response.status, response.getheaders(), response.read())
+            if not has_length and not reply.body:
+                # http.client takes the end of a stream that was cut for the end of the headers.
+                raise http.client.RemoteDisconnected("the response has ended within its headers")
         except BaseException as error:
             self.disconnect()
             # An exception of another kind, as from a signal handler, is not the node's fault.

@@ -33,7 +33,10 @@ _MAX_ITEMS, _MAX_BATCH_BYTES, _MAX_ITEM_BYTES = 256, 96 << 10, 16 << 10
 # While this many batches wait for their first results, the next one collects checks, but only for
 # this many seconds. Batches thus grow with the load, and a distant cluster costs one round trip.
 _MAX_UNANSWERED, _MAX_DELAY = 2, 0.01
-# With these reasons, a node says that a batch cannot have a check, and has not counted it.
+# A slow check keeps the request of its batch open, and a first attempt lasts up to 2.5 seconds.
+# While this many requests are open, batches leave at this interval, so that slots remain for them.
+_MANY_OPEN, _DELAY_WITH_MANY_OPEN = 48, 0.04
+# With these reasons, a node says that it will never execute a check in its present batch.
 _REFUSALS = ("SEQUENCE_EPOCH", "BATCH_REUSED", "EXHAUSTED")
 
 _encode_json = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
@@ -180,6 +183,7 @@ class _Batcher:
     def __init__(self, cluster: Cluster, loop: asyncio.AbstractEventLoop) -> None:
         self.cluster, self._loop = cluster, loop
         self._queue: list[_Item] = []
+        self.queued_at = 0.0  # When the queue has last ceased to be empty.
         self._has_lone_check = True
         self._senders: dict[asyncio.Task[None], _SharedRequest] = {}
         self._unanswered: set[_SharedRequest] = set()
@@ -196,6 +200,8 @@ class _Batcher:
     def add(self, item: _Item) -> asyncio.Future[None]:
         """Queues a check. The result is done when the check's first attempt has ended or failed."""
         item.ended = self._loop.create_future()
+        if not self._queue:
+            self.queued_at = now()
         self._queue.append(item)
         if not self._next:
             self._schedule()
@@ -224,21 +230,35 @@ class _Batcher:
         self._schedule()
 
     def _schedule(self) -> None:
+        while self._queue and self._queue[-1].ended.done():  # Its caller was cancelled.
+            self._queue.pop()
         if not self._queue:
+            self._stop_timer()
             if not self._senders and not self._has_lone_check:
                 _batchers.pop((self.cluster, self._loop), None)
         elif self._next or self._loop.is_closed():
             return
-        elif len(self._unanswered) < _MAX_UNANSWERED or len(self._queue) >= _MAX_ITEMS:
+        elif not (delay := self._choose_delay()):
             self._start_sender()
         elif not self._timer:
-            self._timer = self._loop.call_later(_MAX_DELAY, self._start_sender)
+            self._timer = self._loop.call_later(delay, self._start_sender)
 
-    def _start_sender(self) -> None:
+    def _choose_delay(self) -> float:
+        """Returns for how many seconds the next batch collects checks at most."""
+        if len(self._queue) >= _MAX_ITEMS:
+            return 0
+        if len(self._senders) >= _MANY_OPEN:
+            return _DELAY_WITH_MANY_OPEN
+        return _MAX_DELAY if len(self._unanswered) >= _MAX_UNANSWERED else 0
+
+    def _stop_timer(self) -> None:
         if self._timer:
             self._timer.cancel()
-        request = self._next = _SharedRequest(self, self._queue[0].deadline)
         self._timer = None
+
+    def _start_sender(self) -> None:
+        self._stop_timer()
+        request = self._next = _SharedRequest(self, min(item.deadline for item in self._queue))
         # The task belongs to no caller, so it neither gets a caller's context nor starts eagerly.
         task = asyncio.Task(request.send(), loop=self._loop, context=contextvars.Context())
         self._senders[task] = request
@@ -248,7 +268,8 @@ class _Batcher:
         request = self._senders.pop(task)
         if not task.cancelled() and not isinstance(task.exception(), Error | None):
             log.error("tkcoord: a batch of checks has failed", exc_info=task.exception())
-        if self._next is request:  # It has found no node or no slot. Each check finds out why.
+        # If the request has found no node or slot, each check tries alone, and gets its own error.
+        if self._next is request:
             request.items, self._queue, self._next = self._queue, [], None
         request.end()
         self.note_answer(request)
@@ -270,7 +291,7 @@ class _SharedRequest(Request):
     async def send(self) -> None:
         """Makes the attempt."""
         cluster = self._batcher.cluster
-        self.extend_after_stall(self.deadline - cluster.timeout)
+        self.extend_after_stall(self._batcher.queued_at)
         attempt = await cluster.attempt_once(self, ASYNC_IO)
         if attempt and attempt.response and attempt.response.status == 200:
             attempt = Attempt(attempt.node, None)  # A check without a result has lost its response.
@@ -299,5 +320,6 @@ class _SharedRequest(Request):
     def _end_item(self, item: _Item, attempt: Attempt | None) -> None:
         if not item.ended.done():
             item.attempt = attempt
-            item.deadline = max(item.deadline, self.deadline)  # A stall extends the latter.
+            # A blocked event loop has extended the deadline of this request.
+            item.deadline = max(item.deadline, self.deadline)
             item.ended.set_result(None)

@@ -42,8 +42,9 @@ if TYPE_CHECKING:
 _LASTING_REASONS = ("PARENT_UNREACHABLE", "NO_SPACE")
 # A call keeps its slot while it pauses before a retry, so overload slows down all calls.
 _MAX_CALLS = 128
-# The same bound for the short calls of the callers that wait for turns or permits.
-_MAX_POLLS = 64
+# Two kinds of calls have bounds of their own, because they may be many and must not delay the rest:
+# the short calls of callers that wait, and the checks that have got no result from their batches.
+_MAX_POLLS = _MAX_STRAGGLERS = 64
 # A connection that a network has dropped shows only as silence. This bounds the time to notice it.
 _MAX_FIRST_ATTEMPT = 2.5
 # The least time between probes while no node is known to be the leader.
@@ -83,7 +84,9 @@ class _Call:
         while True:
             if attempt:
                 pause = self._plan_retry(attempt.node, attempt.response)
-                await io.sleep(min(pause, request.deadline - now()))
+                due_at = min(now() + pause, request.deadline)
+                await io.sleep(due_at - now())
+                request.extend_after_stall(due_at)
             attempt = await self.attempt_once(io)
             if attempt is None:
                 raise _create_timeout_error(self._nodes)
@@ -115,11 +118,12 @@ class _Call:
         nodes, request = self._nodes, self._request
         sent_at, generation = now(), node.generation
         lost_at, polled_at = max(sent_at, request.held_until) + self._attempt_timeout, sent_at
+        poll_interval = nodes.patience / 4
 
         def keep_waiting() -> bool:
             nonlocal lost_at, polled_at
             instant = now()
-            if request.extend_after_stall(polled_at):
+            if request.extend_after_stall(polled_at + poll_interval):
                 lost_at = max(lost_at, instant + self._attempt_timeout)
             polled_at = instant
             if instant >= request.deadline:
@@ -148,7 +152,7 @@ class _Call:
             request.begin_attempt(sent_at),
             nodes.credentials.tls,
             keep_waiting,
-            nodes.patience / 4,
+            poll_interval,
             functools.partial(request.on_line, node) if request.on_line else None,
         )
         try:
@@ -258,6 +262,7 @@ class Cluster:
         # A blocking call from an event loop must not wait for the slots of that loop's tasks.
         self._slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_CALLS))
         self._poll_slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_POLLS))
+        self._straggler_slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_STRAGGLERS))
         self._warned_at: dict[str, float] = {}
 
     async def call(self, request: Request, io: IO) -> Response:
@@ -283,7 +288,7 @@ class Cluster:
         self, request: Request, io: IO, failed: Attempt | None = None
     ) -> Response:
         """Like call, for a request that has its deadline, and may have had a failed attempt."""
-        slots = self._slots[io]
+        slots = self._straggler_slots[io] if failed else self._slots[io]
         try:
             if not slots.try_take(request) and not await slots.take(request, io):
                 raise self._report(_create_timeout_error(self.nodes))

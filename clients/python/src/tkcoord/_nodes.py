@@ -107,9 +107,9 @@ class Nodes:
                 is_late = now() >= request.deadline or self.is_closed
                 if is_late or (is_confirmed and self.is_outage_for(request)):
                     return False
-                ran_at = now()
-                await signal.wait(min(self.patience, request.deadline - ran_at))
-                if request.extend_after_stall(ran_at):
+                due_at = min(now() + self.patience, request.deadline)
+                await signal.wait(due_at - now())
+                if request.extend_after_stall(due_at):
                     began = now()
             finally:
                 self._waiters.discard(signal)

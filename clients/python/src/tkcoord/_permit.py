@@ -101,7 +101,7 @@ class PermitResource(Resource[Permit]):
     async def _await_grant(self, io: IO) -> models.Permit:
         """Returns a grant, or a refusal that the rest of the wait cannot change."""
         until = now() + self._wait
-        with Place(io, self._fields, until) as place:
+        with Place(self._lease.cluster, io, self._fields, until) as place:
             while True:
                 may_be_held = await place.wait()
                 is_last_call = may_be_held or now() >= until

@@ -16,9 +16,12 @@ from tkcoord.models import Problem
 
 # The largest body of any request but a batch, in bytes.
 _MAX_BODY = 128 << 10
-# A call that has not run for this many seconds was stalled by its own process. It then gets some
-# more seconds, but only a few times.
-_MIN_STALL, _TIME_AFTER_STALL, _MAX_STALLS = 1.5, 2.0, 3
+# A call that runs this many seconds too late was stalled by its own process. It then gets some more
+# seconds, but only a few times.
+_MIN_STALL, _TIME_AFTER_STALL, _MAX_STALLS = 1.25, 2.0, 3
+# The same for a caller that has agreed to wait for its turn. It gets the time as often as it needs
+# it, because a new connection takes several rounds of an event loop, and each may be slow.
+_MIN_STALL_IN_WAIT, _TIME_AFTER_STALL_IN_WAIT = 0.25, 5.0
 
 
 class Request:
@@ -76,15 +79,20 @@ class Request:
         self.deadline = -math.inf
         self._extend_deadline(max(now(), self.wait_until) + seconds)
 
-    def extend_after_stall(self, ran_at: float) -> bool:
-        """Extends the call if it has not run for long, as on a blocked event loop, and says so.
+    def extend_after_stall(self, due_at: float) -> bool:
+        """Extends the call if it should have run long ago, as on a busy event loop, and says so.
 
         That time says nothing about the nodes, and must not end in a retry or in an outage.
         """
-        if now() - ran_at < _MIN_STALL or self._stalls == _MAX_STALLS:
+        instant = now()
+        stall = instant - due_at
+        if stall >= _MIN_STALL_IN_WAIT and instant < (self.gives_up_at or -math.inf):
+            self._extend_deadline(instant + _TIME_AFTER_STALL_IN_WAIT)
+            return True
+        if stall < _MIN_STALL or self._stalls == _MAX_STALLS:
             return False
         self._stalls += 1
-        self._extend_deadline(now() + _TIME_AFTER_STALL)
+        self._extend_deadline(instant + _TIME_AFTER_STALL)
         return True
 
     def _extend_deadline(self, instant: float) -> None:

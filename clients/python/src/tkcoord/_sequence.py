@@ -20,13 +20,15 @@ class _Sequence:
         self.epochs: tuple[str, ...] = ()
         self.last_number = 0
         self.open: list[int] = []  # The numbers of the batches that may be retried, ascending.
-        self.vacancy = [None]  # A caller that numbers a batch has taken this element.
+        self.vacancy = [None]  # Taking this element locks the sequence without waiting.
 
 
 class Batch:
     """A number in a sequence. Once all its checks have released it, a new batch acknowledges it."""
 
-    def __init__(self, sequences: list[_Sequence], sequence: _Sequence, size: int) -> None:
+    def __init__(
+        self, sequences: list[_Sequence], sequence: _Sequence, size: int, nonce: int
+    ) -> None:
         self._sequences, self._sequence, self._epochs = sequences, sequence, sequence.epochs
         sequence.last_number += 1
         self._number = sequence.last_number
@@ -34,8 +36,7 @@ class Batch:
             "sequence": sequence.id,
             "epochs": self._epochs,
             "number": self._number,
-            # Unlike the module random, the kernel gives the clones of a machine different bytes.
-            "nonce": int.from_bytes(os.urandom(6)),
+            "nonce": nonce,
             "unacknowledged": sequence.open.copy(),
         }
         self._header = json.dumps(header).removesuffix("}")
@@ -86,6 +87,9 @@ class Sequences:
 
     def open_batch(self, size: int) -> Batch:
         """Returns a new batch for a number of checks. One thread may use it at a time."""
+        # Unlike the module random, the kernel gives the clones of a machine different bytes. The
+        # call lets other threads run, so it must not happen while a sequence is locked.
+        nonce = int.from_bytes(os.urandom(6))
         while True:
             for sequence in self._all.copy():
                 if len(sequence.open) >= _MAX_OPEN_BATCHES:
@@ -95,7 +99,7 @@ class Sequences:
                 except IndexError:
                     continue
                 try:
-                    return Batch(self._all, sequence, size)
+                    return Batch(self._all, sequence, size, nonce)
                 finally:
                     sequence.vacancy.append(None)
             self._all.append(_Sequence())

@@ -59,7 +59,8 @@ class Admission:
             return response
         # The request has its stamp, so it keeps its order even while it waits in this process.
         gives_up_at = self._gives_up_at or 0
-        with Place(io, self.fields, gives_up_at) as place:
+        binding_policy = response.body.get("binding_policy")
+        with Place(cluster, io, self.fields, gives_up_at, binding_policy) as place:
             while True:
                 may_be_held = await place.wait(response.body["retry_after_ms"] / 1000)
                 wait_until = min(gives_up_at, now() + _MAX_POLL)

@@ -6,6 +6,9 @@ descriptors could neither work nor renew its permits. So only a bounded number o
 If no caller of a line has a slot, its first caller *polls*: it makes short calls, at about its
 retry time. No key therefore depends on the callers of another.
 
+A caller's *obstacle* is the key for which it waits, which is the binding one in a stack. The
+callers with one obstacle get only a part of the slots, however many lines they form.
+
 The TypeScript package follows the same rules.
 """
 
@@ -17,11 +20,11 @@ from typing import Any, Self
 from weakref import WeakValueDictionary
 
 from tkcoord._background import now
+from tkcoord._cluster import Cluster
 from tkcoord._exchange import IO, Signal
 
 _SLOTS = 256
-# A line takes a further slot only while this many times its own are free, so that other lines find
-# some too.
+# An obstacle that has n slots gets another only if more than n times this number are free.
 _FREE_SLOTS_PER_SLOT = 2
 # The pause between two polls doubles from the first value. It grows up to the second, or further if
 # all lines together would otherwise make more than _MAX_POLLS_PER_SECOND.
@@ -37,26 +40,42 @@ class _Line:
         self.others = deque[Place]()
 
 
+class _Obstacle:
+    def __init__(self) -> None:
+        self.holders: set[Place] = set()
+
+
 class _Room:
     def __init__(self) -> None:
         self.holders: set[Place] = set()
-        self.pollers = deque[Place]()  # They get the free slots, in this order.
+        self.pollers = deque[Place]()  # The pollers get the freed slots in this order.
         # A blocking call from an event loop must not wait behind that loop's tasks.
-        self.lines = WeakValueDictionary[tuple[IO, str], _Line]()
+        self.lines = WeakValueDictionary[tuple[Cluster, IO, str], _Line]()
+        self.obstacles = WeakValueDictionary[tuple[Cluster, str], _Obstacle]()
 
 
 _rooms: dict[int, _Room] = {}  # By process ID.
 
 
 class Place:
-    """A context manager for the place of one caller, which waits at most until an instant."""
+    """A context manager for the place of one caller, which waits at most until an instant.
 
-    def __init__(self, io: IO, fields: Mapping[str, Any], until: float) -> None:
-        keys = str(
-            [(part["policy"], part.get("key")) for part in [fields, *fields.get("also", ())]]
-        )
+    fields are those of the request, and binding_policy is that of its first denial, if any.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        io: IO,
+        fields: Mapping[str, Any],
+        until: float,
+        binding_policy: str | None = None,
+    ) -> None:
+        keys = [(part["policy"], part.get("key")) for part in [fields, *fields.get("also", ())]]
+        binding = [(policy, key) for policy, key in keys if policy == binding_policy] or keys
         self._room = _rooms.get(os.getpid()) or _rooms.setdefault(os.getpid(), _Room())
-        self._line = self._room.lines.setdefault((io, keys), _Line())
+        self._line = self._room.lines.setdefault((cluster, io, str(keys)), _Line())
+        self._obstacle = self._room.obstacles.setdefault((cluster, str(binding)), _Obstacle())
         self._io, self._until = io, until
         self._signal: Signal | None = None
         self._is_polling = self._has_left = False
@@ -72,8 +91,10 @@ class Place:
         had_slot = self in self._room.holders
         self._free_slot()
         if had_slot:  # The lines take turns, so the slot goes to the longest-waiting poller.
-            with contextlib.suppress(IndexError):
-                self._room.pollers.popleft()._take_slot()
+            for poller in list(self._room.pollers):
+                if poller._may_take_slot():
+                    poller._take_slot()
+                    break
         self._wake_first()
 
     async def wait(self, retry_after: float = 0) -> bool:
@@ -87,8 +108,7 @@ class Place:
         while now() < self._until:
             signal = self._signal = self._io.create_signal()
             is_first = self._find_first() is self
-            free = _SLOTS - len(self._room.holders)
-            if is_first and free > _FREE_SLOTS_PER_SLOT * len(self._line.holders):
+            if is_first and self._may_take_slot():
                 self._take_slot()
             if self in self._room.holders:
                 return True
@@ -105,8 +125,13 @@ class Place:
         self._wake_first()
         return False
 
+    def _may_take_slot(self) -> bool:
+        free = _SLOTS - len(self._room.holders)
+        return free > _FREE_SLOTS_PER_SLOT * len(self._obstacle.holders)
+
     def _take_slot(self) -> None:
         self._room.holders.add(self)
+        self._obstacle.holders.add(self)
         self._line.holders.add(self)
         self._leave_line()
         if self._has_left:  # Its own thread has ended the wait meanwhile.
@@ -116,6 +141,7 @@ class Place:
 
     def _free_slot(self) -> None:
         self._room.holders.discard(self)
+        self._obstacle.holders.discard(self)
         self._line.holders.discard(self)
 
     def _leave_line(self) -> None:
@@ -127,7 +153,10 @@ class Place:
                 self._room.pollers.remove(self)
 
     def _find_first(self) -> Place | None:
-        """Returns the first caller without a slot. One whose time is up may have been lost."""
+        """Returns the first caller without a slot.
+
+        It removes the callers whose time is up, because a stopped event loop would never do that.
+        """
         with contextlib.suppress(IndexError):
             while (first := self._line.others[0])._until <= now():
                 first._leave_line()
