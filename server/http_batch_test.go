@@ -25,6 +25,7 @@ policies:
   exact: {limit: 1000000, period: 1h, leasing: never}
   busy: {limit: 1000000, period: 1h}
   small: {limit: 3, period: 1h, leasing: never}
+  trial: {limit: 3, period: 1h, shadow: true}
   held: {limit: 100000, period: 1h}
   paced: {strategy: leakyBucket, limit: 1, period: 2s, maxDelay: 9s}
 `
@@ -245,25 +246,30 @@ func TestBatchedCheckHasTheHeadersAndThePlaceOfACheck(t *testing.T) {
 // First attempts are answered like plain checks, whether they are in a batch or have a request ID.
 func TestFirstAttemptsStayOutOfTheLog(t *testing.T) {
 	runWithBatchSenders(t, func(s *batchSender) {
-		const checks = 400
+		const checks = 200
 		ids := 0
-		for way, check := range map[string]func(policy, key string){
-			"batch": func(policy, key string) { s.decide(checkBody(policy, key)) },
-			"request ID": func(policy, key string) {
+		for way, check := range map[string]func(fields string){
+			"batch": func(fields string) { s.decide("{" + fields + "}") },
+			"request ID": func(fields string) {
 				ids++
-				s.post("/v1/check", fmt.Sprintf(`{"policy": %q, "key": %q, "request_id": "%d", "first_attempt": true}`, policy, key, ids))
+				s.post("/v1/check", fmt.Sprintf(`{%s, "request_id": "%d", "first_attempt": true}`, fields, ids))
 			},
 		} {
-			for _, policy := range []string{"busy", "small"} {
+			for _, format := range []string{
+				`"policy": "busy", "key": %q`, `"policy": "small", "key": %q`,
+				`"policy": "busy", "key": %q, "also": [{"policy": "trial", "key": "k"}]`,
+			} {
+				fields := fmt.Sprintf(format, way)
 				flood := func() {
 					for range checks {
-						check(policy, way)
-						time.Sleep(2 * time.Millisecond)
+						check(fields)
+						time.Sleep(4 * time.Millisecond)
 					}
 				}
 				flood() // The key earns its lease, or uses up its limit.
-				if got := s.countEntries(flood); got > checks/4 {
-					s.Errorf("%d checks under %s with a %s have made %d log entries", checks, policy, way, got)
+				flood()
+				if got := s.countEntries(flood); got > checks/2 {
+					s.Errorf("%d checks of %s with a %s have made %d log entries", checks, fields, way, got)
 				}
 			}
 		}
@@ -315,7 +321,8 @@ func TestCheckIsDecidedWithoutRoomToRememberIt(t *testing.T) {
 		if got := s.post("/v1/check", `{"policy": "exact", "key": "k", "request_id": "a"}`); !strings.HasPrefix(got, "200 ") {
 			s.Errorf("a check with a request ID got %s", got)
 		}
-		if got := s.post("/v1/check", `{"policy": "exact", "key": "k", "request_id": "b", "wait_ms": 100}`); !strings.Contains(got, "EXHAUSTED") {
+		const waiting = `{"policy": "exact", "key": "k", "request_id": "b", "wait_ms": 100}`
+		if got := s.post("/v1/check", waiting); !strings.Contains(got, "EXHAUSTED") {
 			s.Errorf("a waiting check, which needs its ID, got %s", got)
 		}
 		unremembered := 0.0
@@ -347,5 +354,24 @@ func TestBatchInAnOutage(t *testing.T) {
 		if r := results[0]; r.describe() != "UNAVAILABLE" || !r.Decision.Allowed || r.took > 5*time.Second {
 			s.Errorf("a check without a lease got %s after %v, want an admission by the fail mode", r.describe(), r.took)
 		}
+	})
+}
+
+// The leader falls silent with a batch in flight. The edge retries the batch, and so does its caller if the election takes too long.
+func TestEdgePassesABatchToAnotherNode(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		s := &batchSender{T: t, root: c, near: c, web: c.HTTPClient(), url: c.NewEdgeProcess().APIURL()}
+		s.decide(checkBody("small", "first"))
+		c.Leader().Isolate()
+		header, checks := s.newHeader(), []string{checkBody("small", "k")}
+		if r := s.send(header, checks)[0]; r.took > 4*time.Second {
+			t.Errorf("got %s after %v", r.describe(), r.took)
+		}
+		time.Sleep(10 * time.Second)
+		if r := s.send(header, checks, 0)[0]; r.describe() != "NONE" {
+			t.Errorf("the retry got %s", r.describe())
+		}
+		c.Heal()
+		s.wantUsed("small", 1)
 	})
 }

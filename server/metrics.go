@@ -135,7 +135,7 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	}
 	m.calls, err = meter.Float64Histogram("tkcoord.rpc.server",
 		metric.WithUnit("s"), metric.WithDescription("Duration of a unary gRPC call at this node. "+
-			"Each check on the SDK's stream counts as a call."),
+			"Each check in a batch counts as a call."),
 		metric.WithExplicitBucketBoundaries(.0002, .0005, .001, .002, .005, .01, .025, .05, .1, .25, .5, 1, 2.5))
 	if err != nil {
 		return err

@@ -94,7 +94,7 @@ const (
 	ClusterRecovered = "CLUSTER_RECOVERED"
 )
 
-// These reasons refuse an item of Edge.Decide, which the sender must then put into a new batch.
+// These reasons refuse an item of a batch, which the sender must then put into a new batch.
 const (
 	// SequenceEpoch means that the batch does not have the current epoch of its sequence. See
 	// EpochKey and LevelKey.

@@ -206,8 +206,8 @@ type BatchItem struct {
 	// The position of the item in its batch, from 0 to 1023. A retried item keeps its position.
 	Position uint32 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
 	// The charge, which must have CHARGE_MODE_UNSPECIFIED and no reservation. Its fields
-	// idempotency_key and cluster_id are ignored, and poll_ms counts as 0. A request that must wait
-	// continues with Charges.Charge.
+	// idempotency_key, request_id, first_attempt and cluster_id are ignored, and poll_ms counts as 0. A
+	// request that must wait continues with Charges.Charge.
 	Charge *ChargeRequest `protobuf:"bytes,2,opt,name=charge,proto3" json:"charge,omitempty"`
 	// If the caller is in a trace, the trace ID, span ID and flags of its W3C trace context, 25 bytes
 	// in all.
@@ -217,9 +217,12 @@ type BatchItem struct {
 	WaitMs uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// The time until the deadline of the item's caller, rounded up, or 0 if there is none. A region does
 	// not forward an item whose result would arrive later, and fails it with the reason DEADLINE_TOO_SHORT.
-	TimeLeftMs    uint32 `protobuf:"varint,5,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	TimeLeftMs uint32 `protobuf:"varint,5,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
+	// A region divides a stack whose policies belong to two clusters, and stores a response for each side.
+	// If this field is true, a side for whose response there is no room is decided all the same.
+	MayBeUnremembered bool `protobuf:"varint,6,opt,name=may_be_unremembered,json=mayBeUnremembered,proto3" json:"may_be_unremembered,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *BatchItem) Reset() {
@@ -285,6 +288,13 @@ func (x *BatchItem) GetTimeLeftMs() uint32 {
 		return x.TimeLeftMs
 	}
 	return 0
+}
+
+func (x *BatchItem) GetMayBeUnremembered() bool {
+	if x != nil {
+		return x.MayBeUnremembered
+	}
+	return false
 }
 
 // DecideResponse has results for one DecideRequest. The first response to a request has the results
@@ -583,14 +593,15 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x06epochs\x18\x02 \x03(\x04R\x06epochs\x12\x16\n" +
 	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x04 \x01(\x06R\x05nonce\x12&\n" +
-	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xab\x01\n" +
+	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xdb\x01\n" +
 	"\tBatchItem\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x121\n" +
 	"\x06charge\x18\x02 \x01(\v2\x19.tkcoord.v1.ChargeRequestR\x06charge\x12\x14\n" +
 	"\x05trace\x18\x03 \x01(\fR\x05trace\x12\x17\n" +
 	"\await_ms\x18\x04 \x01(\rR\x06waitMs\x12 \n" +
 	"\ftime_left_ms\x18\x05 \x01(\rR\n" +
-	"timeLeftMs\"\xa8\x01\n" +
+	"timeLeftMs\x12.\n" +
+	"\x13may_be_unremembered\x18\x06 \x01(\bR\x11mayBeUnremembered\"\xa8\x01\n" +
 	"\x0eDecideResponse\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x06R\x05nonce\x12\x1d\n" +

@@ -493,7 +493,7 @@ type Call struct {
 	// For Release, Heartbeat and changes to keys, the policies whose slots, reservations and counts the
 	// caller may change, as in Caller.policies. An empty list allows all of them.
 	Policies []string `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
-	// For an item of Edge.Decide, the header of its batch and its position in the batch. The sequence
+	// For an item of a batch, the header of that batch and the position there. The sequence
 	// ID is already scoped to the caller, and the first epoch is that of the receiving cluster. Such
 	// a call takes effect once, even if it is forwarded several times.
 	Batch    *BatchHeader `protobuf:"bytes,8,opt,name=batch,proto3" json:"batch,omitempty"`

@@ -77,7 +77,7 @@ type Item struct {
 // calls do not overlap.
 type Send func(items []*Item, isLast bool)
 
-// maxLocalDelay is for how long the results of Batch.SendsLocalResultsEarly wait, in order to share a response with the others.
+// maxLocalDelay is for how long a result that needs no log waits for the other results, if Batch.SendsLocalResultsEarly is true.
 const maxLocalDelay = 5 * time.Millisecond
 
 // Serve decides the items of b for the caller in ctx, and returns when it has passed all of them to send. The items that this cluster's
@@ -181,7 +181,7 @@ func (r *run) decideTogether(ctx context.Context) (done, pending []*Item) {
 	return done, pending
 }
 
-// sendSoon sends some items after maxLocalDelay, unless the result is called before. The result reports whether they were sent.
+// sendSoon sends some items after maxLocalDelay. The caller must call stop, which prevents that or reports that it has happened.
 func (r *run) sendSoon(ctx context.Context, items []*Item) (stop func() bool) {
 	sent := make(chan struct{})
 	timer := time.AfterFunc(maxLocalDelay, func() {

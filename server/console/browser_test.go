@@ -96,11 +96,14 @@ func (b browser) post(path string, form url.Values) page {
 	return b.with(append([]string{"Origin: " + b.url}, b.headers...)...).do(http.MethodPost, path, form.Encode())
 }
 
-// api calls the HTTP API n times as an operator.
+// api calls the HTTP API n times as an operator. A request may be denied, but must not fail.
 func (b browser) api(n int, path, body string) {
 	b.t.Helper()
 	for range n {
-		b.with("Authorization: Bearer token-of-the-operator", "Content-Type: application/json").do(http.MethodPost, path, body).want(200)
+		p := b.with("Authorization: Bearer token-of-the-operator", "Content-Type: application/json").do(http.MethodPost, path, body)
+		if isDenial := p.StatusCode == http.StatusTooManyRequests && p.Header.Get("Content-Type") == "application/json"; !isDenial {
+			p.want(200)
+		}
 	}
 }
 

@@ -26,10 +26,16 @@ type Item struct {
 
 	q   *request
 	key cacheKey
-	// hasAttempt is true if the outcome is that of Cluster.ExecuteOnce, and that attempt is not to be repeated.
-	hasAttempt bool
+	// keepsAttempt is true if Complete continues from the outcome of Cluster.ExecuteOnce, instead of sending the item again.
+	keepsAttempt bool
 	// awaitsDelay is true if the item is admitted, and is pending only until its turn in a leaky bucket.
 	awaitsDelay bool
+}
+
+// partlyPaid has the results of Decider.spendCreditsOfEnforced.
+type partlyPaid struct {
+	paid   Result
+	unpaid []group
 }
 
 // AnswerLocally takes an item through the stages that need no other node: validation, the node's credits and the cache of denials. It
@@ -51,6 +57,9 @@ func (d *Decider) AnswerLocally(ctx context.Context, begin time.Time, x *Item) b
 	}
 	if decisions := d.spendCredits(x.q); decisions != nil {
 		x.Result = Result{Decisions: decisions, IsLocal: true}
+	} else if paid, groups := d.spendCreditsOfEnforced(x.q); groups != nil {
+		x.q.partlyPaid = &partlyPaid{paid, groups}
+		return false
 	} else {
 		x.key = d.cacheKeyOf(x.q)
 		denial, isCached := d.repeatDenial(x.Context, x.q, x.key)
@@ -69,7 +78,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 	toSend := make([]*Item, 0, len(items))
 	for _, x := range items {
 		beginsHere := d.isAtEdge() || x.q.beginsInOwnLog()
-		x.IsPending = !beginsHere || x.q.some(x.q.isIncurred)
+		x.IsPending = !beginsHere || x.q.some(x.q.isIncurred) || x.q.partlyPaid != nil
 		if !x.IsPending {
 			toSend = append(toSend, x)
 		}
@@ -84,7 +93,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 			d.learn(x.q, x.key, &x.Result)
 		}
 		// An edge has already retried the item for as long as that may help.
-		x.hasAttempt = d.isAtEdge() || !x.needsRetry() || ctx.Err() != nil
+		x.keepsAttempt = d.isAtEdge() || !x.needsRetry() || ctx.Err() != nil
 		x.IsPending = d.needsMore(ctx, x)
 		if !x.IsPending {
 			d.finishItem(ctx, x, took)
@@ -135,7 +144,7 @@ func (x *Item) needsRetry() bool {
 // HasHadNoEffect reports whether it is certain that Attempt has not charged a pending item.
 func (x *Item) HasHadNoEffect() bool {
 	needsRoot := errors.Is(x.Err, fsm.ErrForward) || errors.Is(x.Err, region.ErrParentUnreachable)
-	return (x.Err == nil && !x.awaitsDelay) || needsRoot
+	return (x.Err == nil && !x.awaitsDelay && x.Await == nil) || needsRoot
 }
 
 // Complete takes a pending item through the rest of the stages of Decide, and stores its final
@@ -147,11 +156,12 @@ func (d *Decider) Complete(ctx context.Context, begin time.Time, x *Item) {
 	}
 	if x.Await != nil {
 		x.Result, x.Err = x.Await()
+		x.Await = nil
 	}
 	if !x.HasHadNoEffect() || x.Result.Wait != nil {
 		x.q.Once.IsRetry = true
 	}
-	if x.hasAttempt {
+	if x.keepsAttempt {
 		x.q.firstAttempt = x
 	}
 	x.Result, x.Err = d.complete(ctx, x.q, begin)

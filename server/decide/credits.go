@@ -43,7 +43,7 @@ func (q *request) isLeasable(i int) bool {
 // because only the log recognizes one, and because the response must stay as the log has stored it.
 func (d *Decider) appliesCreditsTo(q *request) bool {
 	isPermitted := d.credits != nil && q.Credits != NoCredits
-	return isPermitted && q.isKnown && q.Once.isFirstAttempt()
+	return isPermitted && q.isKnown && !q.Once.needsLog()
 }
 
 // leasedPart returns the part with the index i in the form that Credits takes.
@@ -87,20 +87,25 @@ func (d *Decider) spendCreditsOfEnforced(q *request) (paid Result, groups []grou
 	// front end has added it.
 	isSeparable := func(i int) bool { return !q.isAlternative(i) && (q.Parts[i].Shadow || q.isLeasable(i)) }
 	hasShadowInStack := q.Mode == fsm.ModeAll && q.some(q.isInShadow)
-	mayBeRetried := q.Once != Once{} // The log would not recognize the whole request by its groups.
-	if !hasShadowInStack || mayBeRetried || !d.mayUseCredits(q) || !q.every(isSeparable) {
+	if !hasShadowInStack || !d.mayUseCredits(q) || !q.every(isSeparable) {
 		return Result{}, nil
 	}
 	enforced, groups := q.groupByShadow()
 	paid = q.notAsked()
 	if len(enforced.parts) == 0 && len(groups) > 1 {
+		if q.Once != (Once{}) { // No lease pays for the request, so the log must be able to recognize its retry as a whole.
+			return Result{}, nil
+		}
 		return paid, groups
 	}
-	decisions := d.spendCredits(q.subset(enforced))
+	toPay := q.subset(enforced)
+	toPay.Once = Once{} // A derived key would make the group need the log.
+	decisions := d.spendCredits(toPay)
 	if decisions == nil {
 		return Result{}, nil
 	}
 	paid.merge(enforced, &Result{Decisions: decisions})
+	q.Once = Once{} // A retry counts again in any case, so the groups need no keys.
 	return paid, groups
 }
 

@@ -156,6 +156,10 @@ func (d *Decider) decide(ctx context.Context, q *request) (Result, error) {
 	if d.isAtEdge() && q.firstAttempt != nil { // A node has decided the item, which must not be paid for again.
 		return d.askNode(ctx, q, q.firstAttempt.key)
 	}
+	if p := q.partlyPaid; p != nil {
+		q.partlyPaid = nil
+		return d.split(ctx, q, p.paid, p.unpaid, d.decide)
+	}
 	if groups := q.groupByIndependentShadow(); groups != nil {
 		return d.split(ctx, q, q.notAsked(), groups, d.decide)
 	}

@@ -57,7 +57,7 @@ type Request struct {
 
 // MaySkipLog reports whether r may be denied without a log entry, if its policies allow that. A request that may repeat
 // an admitted one needs the log.
-func (r *Request) MaySkipLog() bool { return !r.SkipsCache && r.Once.isFirstAttempt() }
+func (r *Request) MaySkipLog() bool { return !r.SkipsCache && !r.Once.needsLog() }
 
 // SetRequestID makes r take effect once under an ID that its client has generated. isFirstAttempt is true if the client has not sent
 // that ID before. The charge and the waiting options of r must already be set.
@@ -104,7 +104,7 @@ type Once struct {
 	// to the caller.
 	Batch    *tkcoordv1.BatchHeader
 	Position uint32
-	// IsRetry is true for an item, or a request with IsRequestID, that may have been executed before.
+	// IsRetry is true if only the log may decide an item or a request with IsRequestID, because it may have been executed before.
 	IsRetry bool
 }
 
@@ -115,8 +115,8 @@ func (o *Once) mayRepeat() bool {
 	return o.IsRetry || hasKeyOfCaller
 }
 
-// isFirstAttempt reports whether the request is known not to have been sent before, or cannot be recognized anyway.
-func (o *Once) isFirstAttempt() bool { return !o.IsRetry && (o.Key == "" || o.IsRequestID) }
+// needsLog reports whether the log may have a stored response for the request, which neither credits nor a cache must overrule.
+func (o *Once) needsLog() bool { return o.IsRetry || (o.Key != "" && !o.IsRequestID) }
 
 // A CreditUse says under which policies a node may pay for a request from credits that it has
 // leased.
@@ -224,6 +224,8 @@ type request struct {
 	// firstAttempt, if it is not nil, has the outcome of the request's first attempt in this
 	// cluster's log or, at an edge, at a node.
 	firstAttempt *Item
+	// partlyPaid, if it is not nil, says that credits have already paid for the enforced parts of an Item.
+	partlyPaid *partlyPaid
 	// arrivedAt is when the node began to decide the request.
 	arrivedAt time.Time
 }

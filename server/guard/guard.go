@@ -62,7 +62,7 @@ type Config struct {
 	Refused func(method string, enforced bool)
 	// Queued is called, for metrics, with each call that had to wait for admission. It may be nil.
 	Queued func(p admission.Priority, waited time.Duration)
-	// Observe is called after every unary request and every item of Edge.Decide, for metrics. It may
+	// Observe is called after every unary request and every item of a batch, for metrics. It may
 	// be nil.
 	Observe func(method string, code codes.Code, took time.Duration)
 	// Traces starts the spans of calls over HTTP. It may be nil.

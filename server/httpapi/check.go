@@ -40,7 +40,7 @@ func (s *Stack) toRequest(waiting Waiting) decide.Request {
 	for i := range parts {
 		p := s.partAt(i)
 		parts[i] = p.toPart(p.Cost)
-		parts[i].Alternative = s.AnyOf
+		parts[i].Alternative = s.AnyOf && len(parts) > 1
 	}
 	r := newCheck(parts, waiting)
 	if s.Strict {
@@ -60,12 +60,12 @@ func (s *Stack) partAt(i int) *Part {
 type CheckRequest struct {
 	Stack
 	Waiting
-	Identified
+	RequestIdentity
 	FirstAttempt bool `json:"first_attempt,omitempty" doc:"True if request_id was never sent before. The check may then skip the log."`
 }
 
-// Identified has the ID under which a request is retried.
-type Identified struct {
+// A RequestIdentity has the ID under which a request is retried.
+type RequestIdentity struct {
 	RequestID string `json:"request_id,omitempty" maxLength:"64" doc:"A random ID, in place of an Idempotency-Key, which retries repeat."`
 }
 
@@ -111,7 +111,7 @@ func (s *Server) addChecks(api *router) {
 	}, s.debit)
 }
 
-func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*verdict[jsonv1.CheckResponse], error) {
+func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*admissionResponse[jsonv1.CheckResponse], error) {
 	b := &in.body
 	r := b.toRequest(b.Waiting)
 	if b.RequestID != "" {
@@ -123,20 +123,17 @@ func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*verdict[
 	}
 	s.setLimitHeaders(ctx, b.partAt(v.Binding).Policy, v.Decision())
 	out := s.describeCheck(&b.Stack, v, &res)
-	return &verdict[jsonv1.CheckResponse]{Body: out, isAdmitted: out.Allowed}, nil
+	return &admissionResponse[jsonv1.CheckResponse]{Body: out, isAdmitted: out.Allowed}, nil
 }
 
 // newCheck returns the request for a check, which may be paid from the node's credits, and which the node's fail mode may answer.
 func newCheck(parts []fsm.Part, waiting Waiting) decide.Request {
-	if len(parts) == 1 {
-		parts[0].Alternative = false
-	}
 	return decide.Request{
 		Charge: fsm.Charge{Parts: parts}, Waiting: waiting.toOptions(), Credits: decide.EarnedCredits, FailMode: decide.UseFailMode,
 	}
 }
 
-// check decides a request from newCheck, and also returns the result of verdictOf.
+// check decides a request from newCheck, and returns its result together with the joined decision.
 func check(ctx context.Context, r *decide.Request) (decide.Result, strategy.StackDecision, error) {
 	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, configIn(ctx).Backend.Decide, r)
 	if err != nil {

@@ -31,7 +31,7 @@ type ChecksRequest struct {
 	Sequence       string   `json:"sequence" doc:"16 random bytes in hexadecimal, which name the sender's batches."`
 	Epochs         []string `json:"epochs,omitempty" maxItems:"16" doc:"The epoch of the sequence at each level. An unknown one is 0."`
 	Number         int64    `json:"number" minimum:"1" maximum:"9007199254740991" doc:"The number of the batch in its sequence."`
-	Nonce          int64    `json:"nonce" minimum:"0" maximum:"9007199254740991" doc:"A random number, which a retry repeats."`
+	Nonce          int64    `json:"nonce" minimum:"0" maximum:"9007199254740991" doc:"A number that no clone of the sender would choose."`
 	Unacknowledged []int64  `json:"unacknowledged,omitempty" maxItems:"1024" doc:"The earlier batches that may be retried, ascending."`
 	FirstAttempt   bool     `json:"first_attempt,omitempty" doc:"True if the batch was never sent before. It may then skip the log."`
 
@@ -88,7 +88,8 @@ func (in *checksInput) divideBody(body []byte) (rest []byte, _ *Problem) {
 func (s *Server) addBatchOfChecks(api *router) {
 	decoder := newBodyDecoder(api.OpenAPI().Components.Schemas, reflect.TypeFor[BatchedCheck]())
 	register(api, operation{
-		method: http.MethodPost, path: "/v1/checks", id: "check-batch", tag: "Decisions", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
+		method: http.MethodPost, path: "/v1/checks", id: "check-batch", tag: "Decisions",
+		rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
 		summary: "Make several independent checks, which a retry does not count again",
 		description: "The response is a stream with one object on each line, and has the status 200 whatever the checks yield. " +
 			"The first line has the results that were ready at once. The client packages use this operation.",

@@ -35,7 +35,7 @@ type operation struct {
 	fileBody bool
 	// forwardAuth is true if the headers and the query come from the end user of a proxy.
 	forwardAuth bool
-	// mayDeny is true if the output is a verdict.
+	// mayDeny is true if the output is an admissionResponse.
 	mayDeny bool
 	// responseType is the media type of the response if that is not application/json.
 	responseType string
@@ -73,18 +73,18 @@ func (r *response[T]) write(w http.ResponseWriter) {
 	writeJSON(w, &r.Body)
 }
 
-// A verdict is a response whose status says whether the request may proceed, so that code which looks only at the status is right.
-type verdict[T any] struct {
+// An admissionResponse is a response whose status says whether the request may proceed, so that code which looks only at the status is right.
+type admissionResponse[T any] struct {
 	Body       T
 	isAdmitted bool
 }
 
-func (v *verdict[T]) write(w http.ResponseWriter) {
+func (r *admissionResponse[T]) write(w http.ResponseWriter) {
 	w.Header()["Content-Type"] = jsonType
-	if !v.isAdmitted {
+	if !r.isAdmitted {
 		w.WriteHeader(http.StatusTooManyRequests)
 	}
-	writeJSON(w, &v.Body)
+	writeJSON(w, &r.Body)
 }
 
 func writeJSON(w http.ResponseWriter, body any) {
@@ -145,7 +145,8 @@ func newAPI() huma.API {
 				Title: "tkcoord", Version: "1",
 				Description: "Rate limits, quotas and locks that hold across a fleet. Any node serves any request. A denied check, " +
 					"reservation or permit has the status 429. Times are Unix milliseconds on the cluster clock. In a request, null " +
-					"and an empty list are the same as an absent optional field, but the amounts cost, permits and for_ms must not be null.",
+					"and an empty list are the same as an absent optional field, but the amounts cost, permits and for_ms must " +
+					"not be null.",
 			},
 			// The document has no scheme of the type mutualTLS, because openapi-generator reports it as an error.
 			Components: &huma.Components{SecuritySchemes: map[string]*huma.SecurityScheme{"token": {
@@ -207,7 +208,9 @@ func (op *operation) describeResponses(responses map[string]*huma.Response) {
 		responses["429"] = &huma.Response{
 			Description: "The request is denied or still queued, and the body is the same as with 200. If the cluster is overloaded or " +
 				"the caller has reached a bound, the body is an error with the reason OVERLOADED or EXHAUSTED instead.",
-			Content: map[string]*huma.MediaType{plainType: success.Content[plainType], problemType: responses["default"].Content[problemType]},
+			Content: map[string]*huma.MediaType{
+				plainType: success.Content[plainType], problemType: responses["default"].Content[problemType],
+			},
 		}
 	}
 	if op.responseType != "" {

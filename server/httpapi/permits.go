@@ -99,7 +99,7 @@ func (s *Server) addPermits(api *router) {
 	}, withdraw)
 }
 
-func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*verdict[Permit], error) {
+func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*admissionResponse[Permit], error) {
 	idempotencyKey, err := requestIn(ctx).IdempotencyKey()
 	if err != nil {
 		return nil, err
@@ -121,7 +121,7 @@ func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*verd
 	if err != nil {
 		return nil, err
 	}
-	return &verdict[Permit]{Body: permit, isAdmitted: permit.Acquired}, nil
+	return &admissionResponse[Permit]{Body: permit, isAdmitted: permit.Acquired}, nil
 }
 
 // newTicket returns a random ticket, or the same ticket for all requests with one idempotency key.

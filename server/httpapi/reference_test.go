@@ -152,6 +152,9 @@ func (b apiBody) describe() string {
 	if s := b.Content["application/json"].Schema; s.Ref != "" {
 		return s.describe(false)
 	}
+	if s := b.Content["application/x-ndjson"].Schema; s.Ref != "" {
+		return "lines of " + s.describe(false)
+	}
 	return cmp.Or(b.Description, strings.Join(slices.Sorted(maps.Keys(b.Content)), " or "))
 }
 

@@ -27,7 +27,7 @@ type ReserveRequest struct {
 	TTLMs int64          `json:"ttl_ms,omitempty" minimum:"1" maximum:"3600000" default:"600000" doc:"When the estimates are charged."`
 	AnyOf bool           `json:"any_of,omitempty" doc:"It must be false, because a reservation needs all of its parts."`
 	Waiting
-	Identified
+	RequestIdentity
 
 	PermitTTLMs int64 `json:"permit_ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long its permits last."`
 }
@@ -107,7 +107,7 @@ func (s *Server) addReservations(api *router) {
 	}, cancelReservation)
 }
 
-func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*verdict[jsonv1.ReserveResponse], error) {
+func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*admissionResponse[jsonv1.ReserveResponse], error) {
 	b := &in.body
 	if b.AnyOf {
 		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
@@ -137,7 +137,7 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*verd
 		out.PermitTTLMs, out.PermitsInShadow = int64(made.PermitTTL), made.PermitsInShadow
 	}
 	out.Wait = jsonv1.WaitStatusOf(res.WaitStatus)
-	return &verdict[jsonv1.ReserveResponse]{Body: out, isAdmitted: out.Allowed}, nil
+	return &admissionResponse[jsonv1.ReserveResponse]{Body: out, isAdmitted: out.Allowed}, nil
 }
 
 func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement], error) {

@@ -43,7 +43,7 @@ type Call struct {
 
 	// idempotencyKey is empty if the request has no idempotency key.
 	idempotencyKey string
-	// batch and position identify an item of Edge.Decide, which needs no idempotency key. batch is nil
+	// batch and position identify an item of a batch, which needs no idempotency key. batch is nil
 	// for all other calls. Its sequence ID is scoped to the caller, and the items of a batch share it.
 	batch    *tkcoordv1.BatchHeader
 	position uint32

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -39,6 +40,9 @@ func (e *Edge) convertBatch(req *tkcoordv1.DecideRequest, begin time.Time) (*bat
 	if err := e.router.CheckClusterID(req.ClusterId); err != nil {
 		return nil, err
 	}
+	if len(req.Items) > fsm.MaxBatchItems {
+		return nil, &fsm.FieldError{Field: "items", Value: fmt.Sprint(len(req.Items)), Want: fmt.Sprint("at most ", fsm.MaxBatchItems)}
+	}
 	b := &batch.Batch{
 		Header: req.Header, IsRetry: req.Retry, Items: make([]batch.Item, len(req.Items)), Bytes: proto.Size(req),
 		Timeout: time.Duration(min(req.TimeoutMs, callstream.MaxTimeout.Milliseconds())) * time.Millisecond,
@@ -49,7 +53,7 @@ func (e *Edge) convertBatch(req *tkcoordv1.DecideRequest, begin time.Time) (*bat
 		}
 		x := &b.Items[i]
 		x.Charge, x.Err = wire.ChargeFromProto(item.Charge)
-		x.Once.Position, x.Trace = item.Position, item.Trace
+		x.Once.Position, x.Once.IsOptional, x.Trace = item.Position, item.MayBeUnremembered, item.Trace
 		x.MaxWait = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), route.MaxParkTime)
 		x.Deadline = incoming.DeadlineAfter(begin, item.TimeLeftMs)
 		x.Waiting, x.CallerMayFailOpen = waitOptionsOf(item.Charge), item.Charge.MayFailOpen

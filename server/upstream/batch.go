@@ -1,6 +1,7 @@
 package upstream
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,24 +12,29 @@ import (
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/server/decide"
 )
 
-// recallWaitMs is for how long an item may wait for recalls. It covers a recall of reports and one of credits, and is less than
-// repeatableAttemptTimeout.
-const recallWaitMs = uint32(2*escrow.RecallTimeout + 250)
+// recallWait is for how long an item may wait for recalls. It covers a recall of reports and one of credits, as in the SDK.
+const recallWait = time.Duration(2*escrow.RecallTimeout+250) * time.Millisecond
+
+// errNoFirstResponse ends an attempt at a node that may be frozen or cut off.
+var errNoFirstResponse = status.Error(codes.DeadlineExceeded, "the node has not responded to a batch in time")
 
 // ExecuteOnce implements decide.Cluster. It passes the items on under the header of the caller's batch, so that the cluster recognizes
 // the caller's retry, even through another edge with the same name. It returns when a node has sent its first results, or when ctx ends.
 func (c *Cluster) ExecuteOnce(ctx context.Context, items []*decide.Item) {
 	once, hasResponded := items[0].Once, make(chan struct{})
 	b := &passedBatch{
-		cluster: c, req: &tkcoordv1.DecideRequest{Header: once.Batch, Retry: once.IsRetry}, sentAt: time.Now(),
+		cluster: c, sentAt: time.Now(),
+		req:  &tkcoordv1.DecideRequest{Header: once.Batch, Retry: once.IsRetry, TimeoutMs: c.cfg.SDK.AttemptTimeout.Milliseconds()},
 		open: make(map[uint32]*passedItem, len(items)), noteResponse: sync.OnceFunc(func() { close(hasResponded) }),
 	}
 	passed := make([]passedItem, len(items))
@@ -37,7 +43,9 @@ func (c *Cluster) ExecuteOnce(ctx context.Context, items []*decide.Item) {
 		b.open[x.Once.Position] = &passed[i]
 		charge := c.convertCharge(&x.Request)
 		charge.WaitMs = x.Waiting.WaitMs
-		b.req.Items = append(b.req.Items, &tkcoordv1.BatchItem{Position: x.Once.Position, Charge: charge, WaitMs: recallWaitMs})
+		b.req.Items = append(b.req.Items, &tkcoordv1.BatchItem{
+			Position: x.Once.Position, Charge: charge, WaitMs: uint32(recallWait.Milliseconds()), MayBeUnremembered: x.Once.IsOptional,
+		})
 	}
 	go b.run(items[0].Context) // The goroutine ends at the latest with the caller's request.
 	select {
@@ -81,7 +89,8 @@ func (x *passedItem) await() (decide.Result, error) {
 // run sends the batch until each item has an outcome.
 func (b *passedBatch) run(ctx context.Context) {
 	defer b.noteResponse()
-	err := b.cluster.invoke(ctx, &call{req: b.req, stream: b.attempt, isRepeatable: true})
+	timeout := b.cluster.cfg.SDK.AttemptTimeout + recallWait
+	err := b.cluster.invoke(ctx, &call{req: b.req, stream: b.attempt, isRepeatable: true, timeout: timeout})
 	for position := range b.open {
 		b.finish(position, decide.Result{}, err)
 	}
@@ -96,45 +105,59 @@ func (b *passedBatch) finish(position uint32, res decide.Result, err error) {
 
 // attempt sends the open items on a stream of their own. It returns an error unless all of them have an outcome afterwards.
 func (b *passedBatch) attempt(ctx context.Context, conn *grpc.ClientConn, option grpc.CallOption) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	// Only the first response is due at once. The later ones may wait for recalls, which is no failure of the node.
+	timer := time.AfterFunc(b.cluster.cfg.SDK.AttemptTimeout, func() { cancel(errNoFirstResponse) })
+	defer timer.Stop()
 	stream, err := tkcoordv1.NewEdgeClient(conn).Decide(ctx, option)
-	if err != nil {
-		return err
+	if err == nil {
+		_ = stream.Send(b.req) // Recv returns the errors of both calls.
+		_ = stream.CloseSend()
+		err = b.receiveAll(stream, timer)
+		b.prepareRetry()
 	}
-	_ = stream.Send(b.req) // Recv returns the errors of both calls.
-	_ = stream.CloseSend()
-	err = b.receiveAll(stream)
-	// gRPC does not allow a change of a message that was sent.
-	remaining := slices.DeleteFunc(slices.Clone(b.req.Items), func(x *tkcoordv1.BatchItem) bool { return b.open[x.Position] == nil })
-	b.req = &tkcoordv1.DecideRequest{Header: b.req.Header, Items: remaining, ClusterId: b.req.ClusterId, Retry: true}
-	if len(b.open) == 0 {
+	switch {
+	case len(b.open) == 0:
 		return nil
+	case errors.Is(context.Cause(ctx), errNoFirstResponse):
+		return errNoFirstResponse
 	}
 	return err
 }
 
-// receiveAll reads a stream to its end, and returns the reason for which items may still be open.
-func (b *passedBatch) receiveAll(stream tkcoordv1.Edge_DecideClient) error {
-	failure := fmt.Errorf("%w: a result is missing", escrow.ErrUnexpectedResponse)
+// prepareRetry replaces b.req by a request with the open items. gRPC does not allow a change of a message that was sent.
+func (b *passedBatch) prepareRetry() {
+	open := slices.DeleteFunc(slices.Clone(b.req.Items), func(x *tkcoordv1.BatchItem) bool { return b.open[x.Position] == nil })
+	b.req = &tkcoordv1.DecideRequest{Header: b.req.Header, Items: open, TimeoutMs: b.req.TimeoutMs, ClusterId: b.req.ClusterId, Retry: true}
+}
+
+// receiveAll reads a stream to its end, and stops the timer at the first response. It returns the reason for which items may still be
+// open. If they have failed in different ways, it prefers an unknown outcome.
+func (b *passedBatch) receiveAll(stream tkcoordv1.Edge_DecideClient, timer *time.Timer) (failure error) {
 	for {
 		res, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
-			return failure
+			return cmp.Or(failure, errMissingResult)
 		}
 		if err != nil {
 			return err
 		}
+		timer.Stop()
 		if len(res.Status) > 0 {
 			failure = decodeStatus(res.Status)
 			continue
 		}
 		for _, r := range res.Results {
-			if err := b.applyResult(r); err != nil {
+			if err := b.applyResult(r); err != nil && (failure == nil || reason.IsOutcomeUnknown(reason.Of(err))) {
 				failure = err
 			}
 		}
 		b.noteResponse()
 	}
 }
+
+var errMissingResult = fmt.Errorf("%w: a result is missing", escrow.ErrUnexpectedResponse)
 
 // applyResult gives an item its outcome, or returns the error for which the item must be sent again.
 func (b *passedBatch) applyResult(r *tkcoordv1.BatchResult) error {

@@ -1,6 +1,7 @@
 package upstream
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
 	"time"
@@ -39,6 +40,8 @@ type call struct {
 	isRepeatable bool
 	// hold is for how long a node may hold the call while its request waits for a turn.
 	hold time.Duration
+	// timeout, unless it is 0, replaces the usual bound on one attempt.
+	timeout time.Duration
 	// persists is true if the call must be tried until its context ends, even in an outage.
 	persists bool
 }
@@ -91,6 +94,7 @@ func (c *Cluster) attempt(ctx context.Context, x *call) (isUnknown bool, err err
 	if x.isRepeatable && x.hold == 0 {
 		timeout = repeatableAttemptTimeout
 	}
+	timeout = cmp.Or(x.timeout, timeout)
 	deadline, hasDeadline := ctx.Deadline()
 	isCallersDeadline := hasDeadline && time.Until(deadline) < timeout
 	ctx, cancel := context.WithTimeout(ctx, timeout)

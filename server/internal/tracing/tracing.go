@@ -80,7 +80,7 @@ func isTracedCall(c *stats.RPCTagInfo) bool {
 	return slices.Contains(tracedServices, service) && method != "Watch" && method != "Decide"
 }
 
-// StartItem starts the span for an item of Edge.Decide, as otelgrpc does for a unary call of
+// StartItem starts the span for an item of a batch, as otelgrpc does for a unary call of
 // fullMethod. parent is BatchItem.trace.
 func (t *Tracer) StartItem(ctx context.Context, fullMethod string, parent []byte) trace.Span {
 	name := strings.TrimPrefix(fullMethod, "/")
