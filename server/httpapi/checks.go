@@ -89,7 +89,7 @@ func (s *Server) addBatchOfChecks(api *router) {
 	decoder := newBodyDecoder(api.OpenAPI().Components.Schemas, reflect.TypeFor[BatchedCheck]())
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/checks", id: "check-batch", tag: "Decisions",
-		rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
+		rpc:     throttlekitv1.RateLimiter_Check_FullMethodName,
 		summary: "Make several independent checks, which a retry does not count again",
 		description: "The response is a stream with one object on each line, and has the status 200 whatever the checks yield. " +
 			"The first line has the results that were ready at once. The client packages use this operation.",
