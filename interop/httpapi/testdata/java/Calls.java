@@ -101,7 +101,7 @@ public class Calls {
     var request = new AcquireRequest().policy("exports").key(key).permits(defaultAmount);
     request.ttlMs(30_000L);
     var id = permits.acquirePermits(request, null).getId();
-    want("LIMIT", permits.acquirePermits(request, null).getReason());
+    wantStatus(429, () -> permits.acquirePermits(request, null));
     want(true, permits.renewPermits(new RenewRequest().id(id)).getAcquired());
     permits.releasePermits(new ReleaseRequest().id(id));
     want(true, permits.acquirePermits(request, key).getAcquired());
