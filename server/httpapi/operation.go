@@ -73,7 +73,8 @@ func (r *response[T]) write(w http.ResponseWriter) {
 	writeJSON(w, &r.Body)
 }
 
-// An admissionResponse is a response whose status says whether the request may proceed, so that code which looks only at the status is right.
+// An admissionResponse is a response whose status says whether the request may proceed, so that code which looks only at the status
+// is right.
 type admissionResponse[T any] struct {
 	Body       T
 	isAdmitted bool
