@@ -227,7 +227,9 @@ func peekBody(r *http.Request) string {
 var attemptFields = regexp.MustCompile(`, ?("first_attempt": ?true|"positions": ?\[0\])`)
 
 // identify returns a text that is the same for all attempts of a request, unless that is a check in a batch with others.
-func identify(r *http.Request) string { return r.URL.Path + attemptFields.ReplaceAllString(peekBody(r), "") }
+func identify(r *http.Request) string {
+	return r.URL.Path + attemptFields.ReplaceAllString(peekBody(r), "")
+}
 
 // awaitDisconnect reports whether the client gives up its request within the timeout.
 func awaitDisconnect(r *http.Request, timeout time.Duration) bool {
