@@ -375,3 +375,37 @@ func TestEdgePassesABatchToAnotherNode(t *testing.T) {
 		s.wantUsed("small", 1)
 	})
 }
+
+// A bearerTransport adds a token to each request.
+type bearerTransport struct {
+	next  http.RoundTripper
+	token string
+}
+
+func (b bearerTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	r = r.Clone(r.Context())
+	r.Header.Set("Authorization", "Bearer "+b.token)
+	return b.next.RoundTrip(r)
+}
+
+// A caller that is confined to some policies is refused each check under another policy, and only that check.
+func TestBatchIsAuthorizedCheckByCheck(t *testing.T) {
+	callers, _ := withEdgeCallers(t, false)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		const token = "the-token-of-confined"
+		web := &http.Client{Transport: bearerTransport{c.HTTPClient().Transport, token}}
+		for _, s := range []*batchSender{
+			{T: t, url: c.Leader().APIURL(), web: web},
+			{T: t, url: c.NewEdgeProcess(withToken(token)).APIURL(), web: c.HTTPClient(), number: 100},
+		} {
+			s.decide(checkBody("small", "first")) // The sequence gets its epoch.
+			const stack = `{"policy": "small", "key": "k", "also": [{"policy": "busy", "key": "k"}]}`
+			results := s.send(s.newHeader(), []string{checkBody("busy", "k"), checkBody("small", "k"), stack})
+			for position, want := range []string{"403 " + reason.Forbidden, "NONE", "403 " + reason.Forbidden} {
+				if got := results[position].describe(); got != want {
+					t.Errorf("%s: the check at the position %d got %s, want %s", s.url, position, got, want)
+				}
+			}
+		}
+	}, callers)
+}
