@@ -388,7 +388,7 @@ func (b bearerTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return b.next.RoundTrip(r)
 }
 
-// A caller that is confined to some policies is refused each check under another policy, and only that check.
+// If a caller may use only some policies, a batch refuses its checks under other policies, and still decides the remaining checks.
 func TestBatchIsAuthorizedCheckByCheck(t *testing.T) {
 	callers, _ := withEdgeCallers(t, false)
 	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
