@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { getEventListeners, once } from "node:events";
-import { createServer, type ServerResponse } from "node:http";
+import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import { type TestContext, test } from "node:test";
@@ -32,7 +32,7 @@ async function startNetwork(t: TestContext) {
   const bodies: Body[] = [];
   const interferences: Interference[] = [];
   const retries = { gate: Promise.resolve() };
-  const server = createServer(async (req, res) => {
+  const serve = async (req: IncomingMessage, res: ServerResponse) => {
     const body = req.method === "POST" ? await text(req) : undefined;
     if (req.url?.startsWith("/v1/check")) bodies.push(JSON.parse(body ?? ""));
     const forward = async () => {
@@ -46,7 +46,9 @@ async function startNetwork(t: TestContext) {
     if (body?.includes('"positions"')) await retries.gate;
     if (interfere) await interfere(res, forward);
     else res.end(await forward());
-  });
+  };
+  // A client's probe may still arrive after the test has stopped its node.
+  const server = createServer((req, res) => serve(req, res).catch(() => res.destroy()));
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close().closeAllConnections());
   const urls = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
