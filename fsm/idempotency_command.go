@@ -159,7 +159,7 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		e.replayResponse(a, res)
 		if res.ForwardToRoot {
 			// NB: The root may have denied the earlier attempts and charge this one, whose retries must then go there too.
-			e.renewResponse(IdempotencyKey(o.key), *a)
+			e.renewResponse(o.key, *a)
 		}
 		return nil
 	}

@@ -1,11 +1,9 @@
 package fsm
 
 import (
-	"cmp"
+	"bytes"
 	"encoding/binary"
 	"fmt"
-	"maps"
-	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
@@ -19,8 +17,8 @@ type idempotencyEngine struct {
 
 	responses *cow.Table[storedResponse] // by IdempotencyKey
 
-	// State that is derived from responses.
-	queue responseQueue // the responses' keys, earliest expiry first
+	// deadlines is derived from responses, and holds the key of each by storedResponse.expiresAt.
+	deadlines expiryQueue[IdempotencyKey]
 
 	// Scratch memory.
 	reply  []byte           // an encoded response
@@ -28,15 +26,14 @@ type idempotencyEngine struct {
 	firsts []FirstExecution // unused memory for Result.First; see allocFromSlab
 }
 
-func newIdempotencyEngine(m *Machine) idempotencyEngine { return idempotencyEngine{m: m} }
+func newIdempotencyEngine(m *Machine) idempotencyEngine {
+	return idempotencyEngine{m: m, deadlines: newExpiryQueue(func(a, b IdempotencyKey) int { return bytes.Compare(a[:], b[:]) })}
+}
 
 // A storedResponse is the record for one executed Idempotent command.
 type storedResponse struct {
 	requestHash uint64       // detects reuse of the key for another command
 	expiresAt   clock.Millis // on the cluster clock
-	// order consists of the log index and the position within that entry of the command. It decides
-	// which of the responses with the same expiry time are removed first.
-	order uint64
 	reply string // the Result, encoded by appendReply
 	// caller is the caller against whose part of the maximum state size the response counts.
 	caller bound.Owner
@@ -49,7 +46,7 @@ var responseTable = tableSpec[storedResponse]{
 	append: func(b []byte, key string, a *storedResponse) []byte {
 		b = append(b, key...)
 		b = binary.LittleEndian.AppendUint64(b, a.requestHash)
-		b = appendNumbers(b, uint64(a.expiresAt), a.order)
+		b = appendNumbers(b, a.expiresAt)
 		return appendCaller(appendString(b, a.reply), a.caller)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *storedResponse) {
@@ -57,7 +54,6 @@ var responseTable = tableSpec[storedResponse]{
 		a := &storedResponse{
 			requestHash: r.u64(),
 			expiresAt:   clock.Millis(r.count(uint64(clock.MaxInstant + IdempotencyTTL))),
-			order:       r.uvarint(),
 			reply:       r.string(maxRecord),
 			caller:      r.caller(),
 		}
@@ -70,8 +66,9 @@ var responseTable = tableSpec[storedResponse]{
 	image:       images[storedResponse](func(img *Image) []ReplyImage { return img.Replies }),
 	hooks: hooks{
 		ignoredByIdle: true,
-		rebuild:       func(m *Machine) { m.idempotency.rebuildQueue() },
-		check:         func(m *Machine) error { return m.idempotency.checkQueue() },
+		rebuild:       func(m *Machine) { m.idempotency.deadlines.rebuild(m.idempotency.allDeadlines) },
+		shift:         func(m *Machine, step clock.Millis) { m.idempotency.deadlines.shift(step) },
+		check:         func(m *Machine) error { return m.idempotency.deadlines.check(m.idempotency.allDeadlines) },
 	},
 }
 
@@ -81,125 +78,41 @@ func (e *idempotencyEngine) count() int { return e.responses.Len() }
 // StoredResponses returns the number of responses that are stored under idempotency keys.
 func (m *Machine) StoredResponses() int { return m.idempotency.count() }
 
+// storeResponse stores a for the current caller, in place of any response with the same key.
 func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
-	a.caller, a.order = e.m.bounds.currentCaller(), e.m.index<<positionBits|uint64(e.m.position)
+	a.caller = e.m.bounds.currentCaller()
 	cow.Put(e.responses, id, a)
-	e.queue.push(IdempotencyKey(id))
+	e.deadlines.set(IdempotencyKey(id), a.expiresAt)
 }
 
-// renewResponse keeps a, the stored response with the given key, for IdempotencyTTL from now on.
-func (e *idempotencyEngine) renewResponse(id IdempotencyKey, a storedResponse) {
+// renewResponse keeps a, the stored response with the given key, for at least IdempotencyTTL from now on.
+func (e *idempotencyEngine) renewResponse(id []byte, a storedResponse) {
 	if expiresAt := e.m.now + IdempotencyTTL; a.expiresAt < expiresAt {
-		cow.Delete(e.responses, id[:])
-		e.queue.withdraw(id)
 		a.expiresAt = expiresAt
-		e.storeResponse(id[:], &a)
+		e.storeResponse(id, &a)
 	}
 }
 
 // expireResponses deletes up to maxRecords stored responses that have expired. An overdue response is still
 // replayed, which is only better for a client that retries late.
 func (e *idempotencyEngine) expireResponses(maxRecords int) {
-	for n := 0; n < maxRecords && e.queue.next < len(e.queue.list); n++ {
-		if rest := e.queue.list[e.queue.next:]; n%cow.PrefetchBatch == 4 {
-			// Once four responses have expired, more are likely to follow, so prefetch the next
-			// ones.
-			for i := range min(len(rest), cow.PrefetchBatch) {
-				cow.ExpectKey(e.responses, rest[i][:])
-			}
-			cow.Prefetch(e.responses)
-		}
-		id := e.queue.list[e.queue.next][:]
-		a := cow.Get(e.responses, id)
-		if a.expiresAt > e.m.now {
+	for ; maxRecords > 0 && e.deadlines.isDue(e.m.now); maxRecords-- {
+		id := e.deadlines.first()
+		e.deadlines.remove(id)
+		cow.Delete(e.responses, id[:])
+	}
+}
+
+// nextExpiry returns when the first stored response expires, or clock.MaxInstant if there is none.
+func (e *idempotencyEngine) nextExpiry() clock.Millis { return e.deadlines.next() }
+
+// allDeadlines yields the key and the expiry of each stored response, in any order.
+func (e *idempotencyEngine) allDeadlines(yield func(IdempotencyKey, clock.Millis) bool) {
+	for id, a := range cow.All(e.responses) {
+		if !yield(IdempotencyKey([]byte(id)), a.expiresAt) {
 			return
 		}
-		cow.Delete(e.responses, id)
-		e.queue.next++
-		e.queue.skipWithdrawn()
 	}
-}
-
-// nextExpiry returns when the oldest stored response expires, or clock.MaxInstant if there is none.
-func (e *idempotencyEngine) nextExpiry() clock.Millis {
-	if e.queue.next == len(e.queue.list) {
-		return clock.MaxInstant
-	}
-	return cow.Get(e.responses, e.queue.list[e.queue.next][:]).expiresAt
-}
-
-// A responseQueue lists the keys of the stored responses, earliest expiry first. That is also the
-// order in which they were stored, because all responses have the same TTL.
-//
-// Invariant: apart from the withdrawn elements, list[next:] contains the key of each stored response exactly once.
-// list[next] is not withdrawn.
-type responseQueue struct {
-	list []IdempotencyKey
-	next int // the responses in list[:next] have expired
-	// withdrawn says how many of the first elements of list[next:] with each key stand for responses that were withdrawn.
-	withdrawn map[IdempotencyKey]int
-}
-
-// withdraw notes that the response with the given key was deleted before its expiry.
-func (q *responseQueue) withdraw(id IdempotencyKey) {
-	if q.withdrawn == nil {
-		q.withdrawn = make(map[IdempotencyKey]int)
-	}
-	q.withdrawn[id]++
-	q.skipWithdrawn()
-}
-
-// skipWithdrawn removes the withdrawn elements from the front of the queue.
-func (q *responseQueue) skipWithdrawn() {
-	for len(q.withdrawn) > 0 && q.withdrawn[q.list[q.next]] > 0 {
-		addToSum(q.withdrawn, q.list[q.next], -1)
-		q.next++
-	}
-}
-
-// push appends a key. If the slice is full and at least half of its keys have expired, push
-// compacts the slice instead of growing it.
-func (q *responseQueue) push(id IdempotencyKey) {
-	if len(q.list) == cap(q.list) && 2*q.next >= len(q.list) {
-		q.list, q.next = q.list[:copy(q.list, q.list[q.next:])], 0
-	}
-	q.list = append(q.list, id)
-}
-
-// rebuildQueue recomputes e.queue from the stored responses.
-func (e *idempotencyEngine) rebuildQueue() {
-	if e.responses.Len() == 0 && len(e.queue.list) == 0 {
-		return
-	}
-	e.queue = responseQueue{list: make([]IdempotencyKey, 0, e.responses.Len())}
-	for id := range cow.Sorted(e.responses) {
-		e.queue.list = append(e.queue.list, IdempotencyKey([]byte(id)))
-	}
-	slices.SortFunc(e.queue.list, func(a, b IdempotencyKey) int {
-		x, y := cow.Get(e.responses, a[:]), cow.Get(e.responses, b[:])
-		return cmp.Or(cmp.Compare(x.expiresAt, y.expiresAt), cmp.Compare(x.order, y.order))
-	})
-}
-
-// checkQueue returns an error if e.queue does not match the stored responses.
-func (e *idempotencyEngine) checkQueue() error {
-	queued := make(map[IdempotencyKey]bool)
-	last, withdrawn := clock.Millis(0), maps.Clone(e.queue.withdrawn)
-	for _, id := range e.queue.list[e.queue.next:] {
-		if withdrawn[id] > 0 {
-			withdrawn[id]--
-			continue
-		}
-		a := cow.Get(e.responses, id[:])
-		if a == nil || queued[id] || a.expiresAt < last {
-			return fmt.Errorf("response %x is queued twice, is out of order, or does not exist", id)
-		}
-		queued[id], last = true, a.expiresAt
-	}
-	if e.responses.Len() != len(queued) {
-		return fmt.Errorf("%d of %d responses are queued", len(queued), e.responses.Len())
-	}
-	return nil
 }
 
 // checkResponse returns an error if a stored response cannot be decoded, or if its times or its index

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"fmt"
-	"reflect"
 	"slices"
 	"testing"
 
@@ -101,28 +100,6 @@ func formatResult(r Result) string {
 		s += fmt.Sprintf(" %+v", *r.Admission)
 	}
 	return s
-}
-
-// TestResponseQueueStaysSmall checks that the queue of responses is at most a few times as long as the
-// number of stored responses.
-func TestResponseQueueStaysSmall(t *testing.T) {
-	var q responseQueue
-	for i := range 100_000 {
-		q.push(IdempotencyKey{byte(i), byte(i >> 8), byte(i >> 16)})
-		if len(q.list)-q.next > 100 {
-			q.next++
-		}
-	}
-	if cap(q.list) > 500 {
-		t.Errorf("a queue of 100 has room for %d", cap(q.list))
-	}
-	want := responseQueue{}
-	for i := 99_900; i < 100_000; i++ {
-		want.push(IdempotencyKey{byte(i), byte(i >> 8), byte(i >> 16)})
-	}
-	if !reflect.DeepEqual(q.list[q.next:], want.list) {
-		t.Error("the queue lost its order")
-	}
 }
 
 // Independent parts are stored although one is denied, if another one is admitted or left to the root.
