@@ -30,6 +30,9 @@ type Charge struct {
 	// MaxDelay is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a part that would have to wait
 	// for more than this many ms. Only throttlekit.v1 sets it. The other APIs use Lead.
 	MaxDelay int64
+	// Undoable is true if the caller may undo the charge even after it has got the decision. A region then leaves it to the root, unless
+	// a fallback applies, and an Idempotent keeps its response for UndoableTTL.
+	Undoable bool
 	// Reservation is not nil if an admitted charge must become a reservation, which Result.Reservation then names
 	// for a Settle. It needs ModeAll, and allows neither alternatives nor incurred parts. Only a reservation may have parts
 	// under concurrency limits, whose costs are numbers of permits; see reservation_permits.go.
@@ -177,6 +180,11 @@ func (c *Charge) HasEffect() bool {
 	return c.Mode != ModeTest && (c.Reservation != nil || slices.ContainsFunc(c.Parts, func(p Part) bool { return p.Cost > 0 }))
 }
 
+// CanBeUndone reports whether an Undo may name c. A cost that was already incurred belongs to work that was served.
+func (c *Charge) CanBeUndone() bool {
+	return c.Mode == ModeAll && !slices.ContainsFunc(c.Parts, func(p Part) bool { return p.Incurred })
+}
+
 // IsCrossing reports whether c has only one part, which is crossing. Metrics do not count such a charge as a check.
 func (c *Charge) IsCrossing() bool { return len(c.Parts) == 1 && c.Parts[0].Crossing }
 
@@ -240,9 +248,10 @@ func (c *Charge) Join(decisions []strategy.Decision) strategy.StackDecision {
 
 // chargeTerms are the fields of a Charge other than its parts, with a summary of the parts.
 type chargeTerms struct {
-	mode      Mode
-	operation policy.Operation
-	maxDelay  int64
+	mode       Mode
+	operation  policy.Operation
+	maxDelay   int64
+	isUndoable bool
 	attemptTerms
 	// reservation is zero unless the charge makes a reservation.
 	reservation ReservationTerms
@@ -261,7 +270,7 @@ type attemptTerms struct {
 
 // terms returns the terms of c, without the summary of its parts.
 func (c *Charge) terms() chargeTerms {
-	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay}
+	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, isUndoable: c.Undoable}
 	t.attemptTerms = attemptTerms{c.NoWait, c.CannotWaitForRoot, c.AtHome, c.Lead, c.AsksToWait}
 	if c.Reservation != nil {
 		t.reservation = *c.Reservation
@@ -270,6 +279,9 @@ func (c *Charge) terms() chargeTerms {
 }
 
 func (t *chargeTerms) isReservation() bool { return t.reservation.TTL != 0 }
+
+// needsOwner reports whether a later command may correct the charge, so that neither a home nor an escrow may admit it.
+func (t *chargeTerms) needsOwner() bool { return t.isReservation() || t.isUndoable }
 
 // notePart adds a part to the summary.
 func (t *chargeTerms) notePart(p *partTerms) {

@@ -25,6 +25,7 @@ const (
 	tagChargeMode fieldTag = iota + 1
 	tagChargeOperation
 	tagChargeMaxDelay
+	tagChargeUndoable
 	tagChargeReservation
 	tagChargeNoWait
 	tagChargeCannotWaitForRoot
@@ -101,6 +102,7 @@ func (c *Charge) append(b []byte) []byte {
 	b = appendNumberField(b, tagChargeMode, c.Mode)
 	b = appendNumberField(b, tagChargeOperation, c.Operation)
 	b = appendNumberField(b, tagChargeMaxDelay, c.MaxDelay)
+	b = appendFlagField(b, tagChargeUndoable, c.Undoable)
 	if x := c.Reservation; x != nil {
 		b = appendFlagField(b, tagChargeReservation, true)
 		b = append(appendString(appendNumbers(b, x.TTL, x.PermitTTL), x.Owner), x.Nonce[:]...)
@@ -150,6 +152,7 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 	t.mode = Mode(r.numberField(tagChargeMode, uint64(ModeTest)))
 	t.operation = policy.Operation(r.numberField(tagChargeOperation, math.MaxUint8))
 	t.maxDelay = int64(r.numberField(tagChargeMaxDelay, strategy.MaxQueue))
+	t.isUndoable = r.hasField(tagChargeUndoable)
 	perAttemptFrom := len(r.buf)
 	if r.hasField(tagChargeReservation) {
 		t.reservation.TTL = clock.Millis(r.count(uint64(MaxReservationTTL)))
@@ -207,7 +210,7 @@ func (r *reader) runHead(q *requestedPart) {
 func (r *reader) decodeCharge() Command {
 	c := new(Charge)
 	t := r.charge(func(q *requestedPart) { c.Parts = append(c.Parts, q.toPart()) })
-	c.Mode, c.Operation, c.MaxDelay = t.mode, t.operation, t.maxDelay
+	c.Mode, c.Operation, c.MaxDelay, c.Undoable = t.mode, t.operation, t.maxDelay, t.isUndoable
 	c.NoWait, c.CannotWaitForRoot, c.AtHome = t.noWait, t.cannotWaitForRoot, t.atHome
 	c.Lead, c.AsksToWait = t.lead, t.asksToWait
 	if t.isReservation() {

@@ -186,6 +186,9 @@ func drawCommand() *rapid.Generator[Command] {
 			slices.Sort(h.Unacknowledged)
 			position := rapid.IntRange(0, MaxBatchItems-1).Draw(t, "position")
 			return &Sequenced{Batch: h, Position: position, Command: storable(t)}
+		case KindUndo:
+			kind := rapid.SampledFrom([]Kind{KindIdempotent, KindSequenced}).Draw(t, "undone")
+			return &Undo{Request: command(t, kind, kind)}
 		case KindEndSequence:
 			return EndSequence{SequenceID{rapid.Byte().Draw(t, "sequence")}}
 		case KindRaiseClusterVersion:
@@ -206,7 +209,7 @@ func drawCommand() *rapid.Generator[Command] {
 	}
 	return rapid.Custom(func(t *rapid.T) Command {
 		if rapid.IntRange(0, 9).Draw(t, "later kind") == 9 {
-			kind := rapid.SampledFrom([]Kind{KindRenewTickets, KindSequenced, KindEndSequence, KindPauseKey}).Draw(t, "which")
+			kind := rapid.SampledFrom([]Kind{KindRenewTickets, KindSequenced, KindEndSequence, KindUndo, KindPauseKey}).Draw(t, "which")
 			return command(t, kind, kind)
 		}
 		return command(t, KindBootstrap, KindRevoke)

@@ -172,11 +172,23 @@ func (s *generator) lease() string {
 }
 
 // maybeIdempotent wraps a third of the eligible commands in an Idempotent, and sometimes repeats an
-// earlier one, or makes the command an item of a batch instead.
+// earlier one, makes the command an item of a batch, or undoes an earlier charge instead.
 func (s *generator) maybeIdempotent(c Command) Command {
 	if !commands[c.kind()].allowsIdempotent || s.one("once", 3) < 2 {
 		return c
 	}
+	if s.queues && len(s.undoable) > 0 && s.one("undo", 4) == 3 {
+		return &Undo{Request: s.undoable[len(s.undoable)-1-s.one("ago", min(5, len(s.undoable)))]}
+	}
+	once := s.identify(c)
+	if _, isCharge := c.(*Charge); isCharge && once.kind() != KindEndSequence {
+		s.undoable = append(s.undoable, once)
+	}
+	return once
+}
+
+// identify implements maybeIdempotent for a command that gets an idempotency key or a position in a batch.
+func (s *generator) identify(c Command) Command {
 	if s.queues && s.one("sequenced", 2) == 1 {
 		return s.sequenced(c)
 	}

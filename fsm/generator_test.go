@@ -27,6 +27,7 @@ type generator struct {
 	leases         []string
 	reservationIDs []string
 	idempotents    []*Idempotent
+	undoable       []Command
 	// epochs has the epoch of each of the two sequences.
 	epochs [2]uint64
 }

@@ -48,6 +48,7 @@ func TestEncodings(t *testing.T) {
 			Position: 200, Command: NewDebit("p", "k", 2),
 		},
 		EndSequence{SequenceID{3}},
+		&Undo{&Idempotent{Key: IdempotencyKey{4}, Command: &Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 2}}, Undoable: true}}},
 		&RenewTickets{[]TicketRenewal{{TicketID{2}, 2000}, {TicketID{15: 3}, MaxTicketTTL}}},
 		&PauseKey{Policy: "p", Key: "k", Duration: MaxPause, Requested: policy.Requested{Plan: "pro"}},
 		&Exchange{

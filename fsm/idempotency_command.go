@@ -14,7 +14,7 @@ import (
 // Idempotent wraps a command so that a retry with the same idempotency key does not execute it
 // again. The first Idempotent with a given Key executes the command, and the response is stored for
 // IdempotencyTTL. During that time, every other Idempotent with the same Key changes nothing and
-// gets the stored response, or ErrOtherRequest if it wraps a different command.
+// gets the stored response, or ErrOtherRequest if it wraps a different command, or ErrUndone after an Undo.
 //
 // If the command fails with an error, or is denied and has charged nothing,
 // nothing is stored, and the next Idempotent with the same Key executes the command
@@ -33,7 +33,7 @@ type Idempotent struct {
 type IdempotencyKey [16]byte
 
 // IdempotencyTTL is how long a response is stored after the entry that produced it, in ms on the
-// cluster clock. A clock step does not shorten that time.
+// cluster clock. A clock step does not shorten that time. See also UndoableTTL.
 const IdempotencyTTL clock.Millis = 60_000
 
 // Validate reports the first field of the command that is out of range.
@@ -157,6 +157,7 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 			return nil
 		}
 		e.replayResponse(a, res)
+		res.refuseIfUndone()
 		if res.ForwardToRoot {
 			// NB: The root may have denied the earlier attempts and charge this one, whose retries must then go there too.
 			e.renewResponse(o.key, *a)
@@ -170,17 +171,17 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		res.Err = err
 		return nil
 	}
-	isDenial := o.spec().isUnchargedDenial
+	spec := o.spec()
 	reply, err := e.executeWrapped(o.command, res)
 	if reply == nil {
 		return err
 	}
-	if !o.storesDenial && isDenial != nil && isDenial(e.m, res) {
+	if !o.storesDenial && spec.isUnchargedDenial != nil && spec.isUnchargedDenial(e.m, res) {
 		return err
 	}
 	e.storeResponse(o.key, &storedResponse{
 		requestHash: o.requestHash,
-		expiresAt:   e.m.now + IdempotencyTTL,
+		expiresAt:   e.m.now + e.retentionOf(spec.kind),
 		reply:       string(reply),
 	})
 	return nil

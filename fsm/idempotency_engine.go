@@ -34,7 +34,7 @@ func newIdempotencyEngine(m *Machine) idempotencyEngine {
 type storedResponse struct {
 	requestHash uint64       // detects reuse of the key for another command
 	expiresAt   clock.Millis // on the cluster clock
-	reply string // the Result, encoded by appendReply
+	reply       string       // the Result, encoded by appendReply
 	// caller is the caller against whose part of the maximum state size the response counts.
 	caller bound.Owner
 }
@@ -53,7 +53,7 @@ var responseTable = tableSpec[storedResponse]{
 		id := r.fixed(len(IdempotencyKey{}))
 		a := &storedResponse{
 			requestHash: r.u64(),
-			expiresAt:   clock.Millis(r.count(uint64(clock.MaxInstant + IdempotencyTTL))),
+			expiresAt:   clock.Millis(r.count(uint64(clock.MaxInstant + UndoableTTL))),
 			reply:       r.string(maxRecord),
 			caller:      r.caller(),
 		}
@@ -124,7 +124,7 @@ func (e *idempotencyEngine) checkResponse(id string, a *storedResponse) error {
 	switch {
 	case r.err != nil || len(r.buf) > 0:
 		return fmt.Errorf("response %x cannot be read: %v, %d bytes are left", id, r.err, len(r.buf))
-	case a.expiresAt > e.m.now+IdempotencyTTL:
+	case a.expiresAt > e.m.now+UndoableTTL:
 		return fmt.Errorf("response %x, stored until %d, is stored too long at %d", id, a.expiresAt, e.m.now)
 	case res.First.Index > e.m.index || res.First.Now > e.m.now:
 		return fmt.Errorf("response %x is from entry %+v, after %d at %d", id, *res.First, e.m.index, e.m.now)

@@ -36,7 +36,7 @@ type replyCodec struct {
 // are never reused.
 var replyCodecs = [...]replyCodec{
 	1: decisionsReply, 2: fleetGrantReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply, 7: keysChangedReply,
-	8: adjustedReply, 9: reservationReply,
+	8: adjustedReply, 9: reservationReply, 10: undoneReply,
 }
 
 // decisionsReply encodes a Result that has only Decisions.

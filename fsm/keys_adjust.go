@@ -189,22 +189,27 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
-	limits, ended := windows.open, windows.ended
-	if len(limits)+len(ended) > 0 {
+	if !windows.isEmpty() {
 		if wait, err := ops.m.delegations.recallForAdjustment(p, c); wait != nil || err != nil {
 			return Result{Wait: wait, Err: err}
 		}
 	}
+	return ops.adjustWindows(p, k, windows, c)
+}
+
+// adjustWindows implements adjustCount for the given windows of the key k, which must not be delegated unless c is a top-up.
+func (ops Keys) adjustWindows(p *policyState, k *resolvedKey, windows adjustedWindows, c *AdjustKey) Result {
+	limits, ended := windows.open, windows.ended
 	if wait := ops.awaitLateReports(ended, c); wait != nil {
 		return Result{Wait: wait}
 	}
 	res := Adjusted{WindowEnded: true}
 	if len(limits) > 0 {
-		var wait *Wait
-		res, wait, err = ops.adjustLimits(limits, k, c)
+		adjusted, wait, err := ops.adjustLimits(limits, k, c)
 		if wait != nil || err != nil {
 			return Result{Wait: wait, Err: err}
 		}
+		res = adjusted
 	}
 	ops.refundEndedPeriods(ended, c, &res)
 	if c.Kind == TopUp {

@@ -20,6 +20,8 @@ type adjustedWindows struct {
 	ended []chargedPeriod
 }
 
+func (w *adjustedWindows) isEmpty() bool { return len(w.open)+len(w.ended) == 0 }
+
 // A chargedPeriod is an ended period of a key under one limit.
 type chargedPeriod struct {
 	limit *policyState

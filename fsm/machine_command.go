@@ -43,6 +43,7 @@ const (
 
 	KindSequenced   Kind = 25
 	KindEndSequence Kind = 26
+	KindUndo        Kind = 27
 	KindOnBehalf    Kind = 50
 	KindSetBounds   Kind = 51
 

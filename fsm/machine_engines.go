@@ -78,6 +78,7 @@ var commandList = slices.Concat(
 	[]commandSpec{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, renewTicketsCommand, revokeCommand},
 	[]commandSpec{idempotentCommand},
 	[]commandSpec{sequencedCommand, endSequenceCommand},
+	[]commandSpec{undoCommand},
 	[]commandSpec{auditedCommand},
 	[]commandSpec{setKeysCommand, adjustKeyCommand, pauseKeyCommand, releaseAssumedCommand},
 	[]commandSpec{settleCommand, cancelReservationCommand, renewPermitsCommand},

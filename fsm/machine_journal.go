@@ -33,6 +33,7 @@ const (
 	JournalTopUp    JournalKind = "topup"
 	JournalRevoke   JournalKind = "revoke"
 	JournalRefund   JournalKind = "refund"
+	JournalUndo     JournalKind = "undo"
 	JournalReset    JournalKind = "reset"
 	// JournalReport is usage that a holder or a home reports, from before the policy was journaled.
 	JournalReport JournalKind = "report"

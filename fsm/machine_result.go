@@ -78,7 +78,7 @@ type Result struct {
 
 	// Decisions has one element for each part of a Charge. It is empty if Err or ForwardToRoot is set.
 	Decisions []strategy.Decision
-	// Wait is not nil if the Decisions are denials that a recall may reverse, or if an AdjustKey
+	// Wait is not nil if the Decisions are denials that a recall may reverse, or if an AdjustKey or an Undo
 	// needs the answers to a recall. The command has then charged nothing, and an Idempotent or a
 	// Sequenced has not stored its result. The caller can propose the command again after the
 	// recall, or use the denials if it cannot wait.
@@ -203,6 +203,7 @@ type ResultDetails struct {
 	Settlement     *Settlement      // for Settle and CancelReservation
 	KeysChanged    *KeysChanged     // for SetKeys
 	Adjusted       *Adjusted        // for AdjustKey
+	Undone         UndoOutcome      // for Undo
 	PausedUntil    clock.Millis     // for PauseKey: the end of the key's pause, or 0
 	Audit          uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none
 	ParentStatus   *ParentStatus    // for RegionExchange

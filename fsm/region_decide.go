@@ -219,7 +219,7 @@ func (q *requestedPart) isServedFromEscrow() bool {
 }
 
 // isServedFromEscrows reports whether the region's escrows may pay for all remote parts of a charge. They
-// cannot if it makes a reservation, or needs two tenants of one fair share together.
+// cannot if it makes a reservation, is undoable, or needs two tenants of one fair share together.
 func (c *charging) isServedFromEscrows() bool {
 	for i := range c.requested {
 		q := &c.requested[i]
@@ -234,7 +234,7 @@ func (c *charging) isServedFromEscrows() bool {
 			return false
 		}
 	}
-	return !c.isReservation()
+	return !c.needsOwner()
 }
 
 // payFromEscrows decides a charge whose parts are all remote and served from escrows, in any mode. The result is one of these, and only

@@ -86,7 +86,7 @@ func (q *requestedPart) suitsPolicy() bool {
 	return cmp.Or(q.policy.checkPartLimit(q.ownLimit), q.policy.checkRequested(q.requested)) == nil
 }
 
-// mayUseHomes reports whether delegated keys could pay for the charge. No home makes reservations.
+// mayUseHomes reports whether delegated keys could pay for the charge.
 func (c *charging) mayUseHomes() bool {
 	may := false
 	for i := range c.requested {
@@ -96,7 +96,7 @@ func (c *charging) mayUseHomes() bool {
 		}
 		may = may || (q.policy.inherited && q.policy.Delegates())
 	}
-	return may && !c.isReservation() && c.m.MayBeHome()
+	return may && !c.needsOwner() && c.m.MayBeHome()
 }
 
 // findHeldKeys sets the held key of each requested part that is at home here, and returns the number of those parts.

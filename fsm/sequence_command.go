@@ -21,7 +21,7 @@ import (
 //     therefore be executed under only one record, and removing a record is always safe.
 //   - If the batch has been acknowledged, or the position was executed with another command or
 //     nonce, it is refused with ErrBatchReused.
-//   - If the position has been executed, it gets the stored response.
+//   - If the position has been executed, it gets the stored response, or ErrUndone after an Undo.
 //   - If the sequence has MaxSequenceDecisions, or the caller has reached its part of
 //     the maximum state size, it is refused with ErrExhausted.
 //   - Otherwise the command is executed. Its response is stored unless it is an error.

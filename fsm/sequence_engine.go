@@ -56,10 +56,11 @@ func (e *sequenceEngine) runSequenced(r *reader, res *Result) error {
 	fingerprint := v.requestHash ^ v.nonce
 	if item, ok := b.find(v.position); ok {
 		if item.fingerprint != fingerprint {
-			res.Err = fmt.Errorf("position: %d of batch %d: %w", v.position, v.number, ErrBatchReused)
+			res.Err = positionReused(v.position, v.number)
 			return nil
 		}
 		e.m.idempotency.replayReply(item.reply, res)
+		res.refuseIfUndone()
 		return nil
 	}
 	res.Err = e.checkRoom(s, v.maxWeight())
@@ -73,6 +74,11 @@ func (e *sequenceEngine) runSequenced(r *reader, res *Result) error {
 		s.weight += weight
 	}
 	return err
+}
+
+// positionReused returns the error for an item whose position was executed with another command or nonce.
+func positionReused(position int, batch uint64) error {
+	return fmt.Errorf("position: %d of batch %d: %w", position, batch, ErrBatchReused)
 }
 
 // openBatch returns the records of the command's sequence and batch, after applying the command's
@@ -237,17 +243,17 @@ func (s *sequence) weightAfter(unacknowledged []uint64) int {
 	return weight
 }
 
-// find returns the response to the item at a position. ok is false if there is none.
-func (b *storedBatch) find(position int) (_ storedItem, ok bool) {
+// find returns the latest response to the item at a position, which may be that of an Undo. ok is false if there is none.
+func (b *storedBatch) find(position int) (latest storedItem, ok bool) {
 	if position >= b.end { // The items of a batch usually arrive once, and in order.
 		return storedItem{}, false
 	}
 	for r := readState(b.items); len(r.buf) > 0; {
 		if item := r.storedItem(); item.position == position {
-			return item, true
+			latest, ok = item, true
 		}
 	}
-	return storedItem{}, false
+	return latest, ok
 }
 
 // store adds the response to an item, which has the given number of decisions.

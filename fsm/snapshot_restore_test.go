@@ -136,7 +136,7 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a slot of no limit", func(m *Machine) { slotOf(m).limitID = policyOf(m, "rate").id }, "is not that of a concurrency limit"},
 		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "in-flight count of 0"},
 		{"a response stored too long", func(m *Machine) {
-			cow.Edit(m.idempotency.responses, answer).expiresAt = m.now + IdempotencyTTL + 1
+			cow.Edit(m.idempotency.responses, answer).expiresAt = m.now + UndoableTTL + 1
 		}, "is stored too long"},
 		{"a response of a future entry", func(m *Machine) {
 			a := cow.Edit(m.idempotency.responses, answer)

@@ -31,6 +31,7 @@ const (
 	noteFleetLeases   = "clients of the Fleet service can lease credits, which cannot be recalled"
 	noteNoFleetLeases = "the Fleet service refuses the policy; credits that its clients hold may be spent until their window ends"
 	noteRefunds       = "applications may reset and refund keys, without an audit record"
+	noteNoUndo        = "no request can be undone, so middleware that refunds by status fails under this policy"
 	noteNoRefunds     = "only support staff and operators may reset and refund keys"
 	noteOrigin        = "only throttlekit.v1 is affected, whose services refuse some RPCs and report a strategy by the key throttlekit"
 	noteDescription   = "only the description changes, which has no effect on requests"
@@ -212,6 +213,7 @@ func effects(o, n Policy) []string {
 	note(o.NeverFailsOpen && !n.NeverFailsOpen && n.Serves(Charge), noteFailOpen)
 	note(n.ApplicationRefunds && !o.ApplicationRefunds, noteRefunds)
 	note(o.ApplicationRefunds && !n.ApplicationRefunds, noteNoRefunds)
+	note(o.TakesUndo() && !n.TakesUndo(), noteNoUndo)
 	note(sameKind && n.Concurrency != o.Concurrency, noteConcurrency)
 	note(o.Concurrency != (concurrency.Config{}) && !sameKind, noteNoConcurrency)
 	note(sameKind && !slices.EqualFunc(n.Rules, o.Rules, Rule.Equal), noteRules)

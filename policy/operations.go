@@ -2,6 +2,7 @@ package policy
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -71,6 +72,19 @@ func (p *Policy) ServesPart(op Operation, isReservation bool) bool {
 		return isReservation && op == Charge
 	}
 	return p.Serves(op) && p.Serves(Charge)
+}
+
+// LimitTakesUndo reports whether the policy's own limit, apart from its further windows, gets its units back when a request is undone.
+// A strategy without fixed windows may have refilled since the charge, and would then admit more than its burst. It therefore needs
+// refundsRates, which stands for ApplicationRefunds. The turns of a leaky bucket are never given back.
+func (p *Policy) LimitTakesUndo(refundsRates bool) bool {
+	return p.HasFixedWindows() || (refundsRates && p.Strategy != "" && p.Strategy != LeakyBucket)
+}
+
+// TakesUndo reports whether LimitTakesUndo is true for the policy or for one of its further windows.
+func (p *Policy) TakesUndo() bool {
+	takesUndo := func(limit Policy) bool { return limit.LimitTakesUndo(p.ApplicationRefunds) }
+	return p.LimitTakesUndo(p.ApplicationRefunds) || slices.ContainsFunc(p.Windows, takesUndo)
 }
 
 // CachesDenials reports whether nodes and edges may answer a request by repeating a recent denial,

@@ -309,6 +309,12 @@ func (b edgeBackend) Decide(ctx context.Context, r *decide.Request) (decide.Resu
 	return res, nil
 }
 
+// Undo implements httpapi.Backend.
+func (b edgeBackend) Undo(ctx context.Context, r *decide.Request) (decide.Result, error) {
+	res, err := b.edge.decider.Undo(ctx, r)
+	return res, rpcerr.Public(err, b.edge.cfg.Log)
+}
+
 // TraitsOf implements httpapi.Backend.
 func (b edgeBackend) TraitsOf(policy string) *tkcoordv1.PolicyTraits {
 	return b.Catalog().TraitsOf(policy)

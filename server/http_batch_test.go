@@ -28,6 +28,9 @@ policies:
   trial: {limit: 3, period: 1h, shadow: true}
   held: {limit: 100000, period: 1h}
   paced: {strategy: leakyBucket, limit: 1, period: 2s, maxDelay: 9s}
+  paid: {limit: 10, period: month, journal: true}
+  leased: {limit: 1000000, period: 1h, leasing: {}}
+  smooth: {strategy: gcra, limit: 10, period: 24h}
 `
 
 // A batchSender sends batches of one sequence to an HTTP API, as the client packages do.

@@ -31,7 +31,8 @@ const (
 	UnknownPlan = "UNKNOWN_PLAN"
 	// Unsupported means that the policy does not support the requested operation.
 	Unsupported = "UNSUPPORTED"
-	// RefundNotAllowed means that the policy does not let applications reset or refund its keys.
+	// RefundNotAllowed means that the policy does not let applications reset or refund its keys, or that no
+	// policy of an undoable check could take its units back.
 	RefundNotAllowed = "REFUND_NOT_ALLOWED"
 	// HomeUnreachable means that a reset, a refund or a revocation has failed, because the key's home region does not answer.
 	HomeUnreachable = "HOME_UNREACHABLE"
@@ -53,6 +54,8 @@ const (
 	UnknownReservation = "UNKNOWN_RESERVATION"
 	// AlreadySettled means that the reservation was already settled with other costs.
 	AlreadySettled = "ALREADY_SETTLED"
+	// Undone means that the request was undone, so that it is not executed again under the same ID.
+	Undone = "UNDONE"
 	// NotHeld means that a revocation names a fencing token under which no permits and no slot are held.
 	NotHeld = "NOT_HELD"
 	// OtherCluster means that the request is addressed to a different cluster. See ClusterIDKey.

@@ -22,6 +22,66 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// UndoOutcome says what an undo has found. A repeated undo has the same outcome.
+type UndoOutcome int32
+
+const (
+	UndoOutcome_UNDO_OUTCOME_UNSPECIFIED UndoOutcome = 0
+	// The cluster has no decision on the request. It has made none, or no longer remembers it.
+	UndoOutcome_UNDO_OUTCOME_NOT_FOUND UndoOutcome = 1
+	// The request was denied, or was counted only in windows that are gone.
+	UndoOutcome_UNDO_OUTCOME_NOTHING_CHARGED UndoOutcome = 2
+	// The request was charged only under limits that take no units back.
+	UndoOutcome_UNDO_OUTCOME_KEPT UndoOutcome = 3
+	// At least one limit has got its units back.
+	UndoOutcome_UNDO_OUTCOME_GIVEN_BACK UndoOutcome = 4
+)
+
+// Enum value maps for UndoOutcome.
+var (
+	UndoOutcome_name = map[int32]string{
+		0: "UNDO_OUTCOME_UNSPECIFIED",
+		1: "UNDO_OUTCOME_NOT_FOUND",
+		2: "UNDO_OUTCOME_NOTHING_CHARGED",
+		3: "UNDO_OUTCOME_KEPT",
+		4: "UNDO_OUTCOME_GIVEN_BACK",
+	}
+	UndoOutcome_value = map[string]int32{
+		"UNDO_OUTCOME_UNSPECIFIED":     0,
+		"UNDO_OUTCOME_NOT_FOUND":       1,
+		"UNDO_OUTCOME_NOTHING_CHARGED": 2,
+		"UNDO_OUTCOME_KEPT":            3,
+		"UNDO_OUTCOME_GIVEN_BACK":      4,
+	}
+)
+
+func (x UndoOutcome) Enum() *UndoOutcome {
+	p := new(UndoOutcome)
+	*p = x
+	return p
+}
+
+func (x UndoOutcome) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (UndoOutcome) Descriptor() protoreflect.EnumDescriptor {
+	return file_tkcoord_v1_charge_proto_enumTypes[0].Descriptor()
+}
+
+func (UndoOutcome) Type() protoreflect.EnumType {
+	return &file_tkcoord_v1_charge_proto_enumTypes[0]
+}
+
+func (x UndoOutcome) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use UndoOutcome.Descriptor instead.
+func (UndoOutcome) EnumDescriptor() ([]byte, []int) {
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{0}
+}
+
 // ChargeMode says how the parts of a request depend on each other.
 type ChargeMode int32
 
@@ -60,11 +120,11 @@ func (x ChargeMode) String() string {
 }
 
 func (ChargeMode) Descriptor() protoreflect.EnumDescriptor {
-	return file_tkcoord_v1_charge_proto_enumTypes[0].Descriptor()
+	return file_tkcoord_v1_charge_proto_enumTypes[1].Descriptor()
 }
 
 func (ChargeMode) Type() protoreflect.EnumType {
-	return &file_tkcoord_v1_charge_proto_enumTypes[0]
+	return &file_tkcoord_v1_charge_proto_enumTypes[1]
 }
 
 func (x ChargeMode) Number() protoreflect.EnumNumber {
@@ -73,7 +133,7 @@ func (x ChargeMode) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ChargeMode.Descriptor instead.
 func (ChargeMode) EnumDescriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{0}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{1}
 }
 
 // ChargeOperation names the RPC of throttlekit.v1.RateLimiter for which a node forwards a request. A
@@ -118,11 +178,11 @@ func (x ChargeOperation) String() string {
 }
 
 func (ChargeOperation) Descriptor() protoreflect.EnumDescriptor {
-	return file_tkcoord_v1_charge_proto_enumTypes[1].Descriptor()
+	return file_tkcoord_v1_charge_proto_enumTypes[2].Descriptor()
 }
 
 func (ChargeOperation) Type() protoreflect.EnumType {
-	return &file_tkcoord_v1_charge_proto_enumTypes[1]
+	return &file_tkcoord_v1_charge_proto_enumTypes[2]
 }
 
 func (x ChargeOperation) Number() protoreflect.EnumNumber {
@@ -131,7 +191,7 @@ func (x ChargeOperation) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ChargeOperation.Descriptor instead.
 func (ChargeOperation) EnumDescriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{1}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{2}
 }
 
 type ChargeRequest struct {
@@ -173,7 +233,11 @@ type ChargeRequest struct {
 	RequestId string `protobuf:"bytes,12,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// True if request_id was never sent before. Leased credits or a cached denial may then answer a plain
 	// check. The retry of a check that was paid from a lease counts again.
-	FirstAttempt  bool `protobuf:"varint,13,opt,name=first_attempt,json=firstAttempt,proto3" json:"first_attempt,omitempty"`
+	FirstAttempt bool `protobuf:"varint,13,opt,name=first_attempt,json=firstAttempt,proto3" json:"first_attempt,omitempty"`
+	// True if the caller may undo the request after it has got the decision, for example if its own work
+	// fails. Neither leased credits nor a region then admit the request. It needs a request_id or a batch,
+	// and fails with the reason REFUND_NOT_ALLOWED if none of its policies could take its units back.
+	Undoable      bool `protobuf:"varint,14,opt,name=undoable,proto3" json:"undoable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -299,6 +363,224 @@ func (x *ChargeRequest) GetFirstAttempt() bool {
 	return false
 }
 
+func (x *ChargeRequest) GetUndoable() bool {
+	if x != nil {
+		return x.Undoable
+	}
+	return false
+}
+
+type UndoRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The original request. If it has waited, arrival_us removes it from its queue.
+	Charge *ChargeRequest `protobuf:"bytes,1,opt,name=charge,proto3" json:"charge,omitempty"`
+	// For an item of a batch, which has no request_id, the original header and the item's position.
+	Batch    *BatchHeader `protobuf:"bytes,2,opt,name=batch,proto3" json:"batch,omitempty"`
+	Position uint32       `protobuf:"varint,3,opt,name=position,proto3" json:"position,omitempty"`
+	// As in ChargeRequest.
+	ClusterId     string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UndoRequest) Reset() {
+	*x = UndoRequest{}
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UndoRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UndoRequest) ProtoMessage() {}
+
+func (x *UndoRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UndoRequest.ProtoReflect.Descriptor instead.
+func (*UndoRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *UndoRequest) GetCharge() *ChargeRequest {
+	if x != nil {
+		return x.Charge
+	}
+	return nil
+}
+
+func (x *UndoRequest) GetBatch() *BatchHeader {
+	if x != nil {
+		return x.Batch
+	}
+	return nil
+}
+
+func (x *UndoRequest) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *UndoRequest) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+type UndoResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Outcome       UndoOutcome            `protobuf:"varint,1,opt,name=outcome,proto3,enum=tkcoord.v1.UndoOutcome" json:"outcome,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UndoResponse) Reset() {
+	*x = UndoResponse{}
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UndoResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UndoResponse) ProtoMessage() {}
+
+func (x *UndoResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UndoResponse.ProtoReflect.Descriptor instead.
+func (*UndoResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *UndoResponse) GetOutcome() UndoOutcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return UndoOutcome_UNDO_OUTCOME_UNSPECIFIED
+}
+
+// BatchHeader identifies a batch, and acknowledges earlier ones. The cluster executes each item of
+// a batch at most once. It stores the item's decision until the batch is acknowledged, and answers
+// a retry with that decision. An item that failed with an error has no stored decision.
+type BatchHeader struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 16 random bytes that name the sender's sequence of batches. Sequences are scoped to the
+	// authenticated caller: the same bytes from another caller name another sequence.
+	SequenceId []byte `protobuf:"bytes,1,opt,name=sequence_id,json=sequenceId,proto3" json:"sequence_id,omitempty"`
+	// The epoch of the sequence in this cluster, followed by its epochs in the cluster's parent, in
+	// that cluster's parent, and so on. A missing or unknown epoch is 0. There are at most 16.
+	//
+	// A cluster assigns a new epoch whenever it creates its record of a sequence: on first use, after
+	// 10 minutes without a batch, and after a recovery. It refuses an item with any other epoch with
+	// the reason SEQUENCE_EPOCH, whose metadata has the current epoch and its level, which is its
+	// index in this list. The sender then puts the item into a new batch. The epochs of a batch never
+	// change, so a cluster that has forgotten a batch cannot execute a delayed copy of it.
+	Epochs []uint64 `protobuf:"varint,2,rep,packed,name=epochs,proto3" json:"epochs,omitempty"`
+	// The number of the batch in its sequence, counted from 1.
+	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
+	// A random number, which is the same in all retries of the batch. It tells apart the batches of
+	// two processes that have the same sequence, such as clones of a virtual machine. The second of
+	// them is refused with the reason BATCH_REUSED, and must start a new sequence.
+	Nonce uint64 `protobuf:"fixed64,4,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	// The earlier batches that the sender may still retry, in ascending order, and at most 1024. All
+	// other earlier batches are acknowledged: the cluster drops their decisions, and refuses their
+	// items with the reason BATCH_REUSED.
+	Unacknowledged []uint64 `protobuf:"varint,5,rep,packed,name=unacknowledged,proto3" json:"unacknowledged,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *BatchHeader) Reset() {
+	*x = BatchHeader{}
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchHeader) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchHeader) ProtoMessage() {}
+
+func (x *BatchHeader) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchHeader.ProtoReflect.Descriptor instead.
+func (*BatchHeader) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *BatchHeader) GetSequenceId() []byte {
+	if x != nil {
+		return x.SequenceId
+	}
+	return nil
+}
+
+func (x *BatchHeader) GetEpochs() []uint64 {
+	if x != nil {
+		return x.Epochs
+	}
+	return nil
+}
+
+func (x *BatchHeader) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *BatchHeader) GetNonce() uint64 {
+	if x != nil {
+		return x.Nonce
+	}
+	return 0
+}
+
+func (x *BatchHeader) GetUnacknowledged() []uint64 {
+	if x != nil {
+		return x.Unacknowledged
+	}
+	return nil
+}
+
 // WaitStatus describes a request that has been allowed to wait. Its instants are on the wall clock of
 // the responding node.
 type WaitStatus struct {
@@ -315,7 +597,8 @@ type WaitStatus struct {
 	ReceivedAtMs  int64 `protobuf:"varint,4,opt,name=received_at_ms,json=receivedAtMs,proto3" json:"received_at_ms,omitempty"`
 	RespondedAtMs int64 `protobuf:"varint,5,opt,name=responded_at_ms,json=respondedAtMs,proto3" json:"responded_at_ms,omitempty"`
 	// If it is not 0, when the turn of an admitted request ends. A caller that proceeds later may come
-	// too close to the next callers. It should wait again, with arrival_us and a new idempotency key.
+	// too close to the next callers. It should undo the request, and wait again with arrival_us and
+	// a new request_id. Under a paid policy, only a request with a request_id gets this field.
 	ProceedByMs   int64 `protobuf:"varint,6,opt,name=proceed_by_ms,json=proceedByMs,proto3" json:"proceed_by_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -323,7 +606,7 @@ type WaitStatus struct {
 
 func (x *WaitStatus) Reset() {
 	*x = WaitStatus{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -335,7 +618,7 @@ func (x *WaitStatus) String() string {
 func (*WaitStatus) ProtoMessage() {}
 
 func (x *WaitStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -348,7 +631,7 @@ func (x *WaitStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitStatus.ProtoReflect.Descriptor instead.
 func (*WaitStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{1}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *WaitStatus) GetQueued() bool {
@@ -435,7 +718,7 @@ type ChargePart struct {
 
 func (x *ChargePart) Reset() {
 	*x = ChargePart{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -447,7 +730,7 @@ func (x *ChargePart) String() string {
 func (*ChargePart) ProtoMessage() {}
 
 func (x *ChargePart) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -460,7 +743,7 @@ func (x *ChargePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChargePart.ProtoReflect.Descriptor instead.
 func (*ChargePart) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ChargePart) GetPolicy() string {
@@ -567,7 +850,7 @@ type ReservationTerms struct {
 
 func (x *ReservationTerms) Reset() {
 	*x = ReservationTerms{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +862,7 @@ func (x *ReservationTerms) String() string {
 func (*ReservationTerms) ProtoMessage() {}
 
 func (x *ReservationTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +875,7 @@ func (x *ReservationTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservationTerms.ProtoReflect.Descriptor instead.
 func (*ReservationTerms) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ReservationTerms) GetTtlMs() int64 {
@@ -640,7 +923,7 @@ type ChargeResponse struct {
 
 func (x *ChargeResponse) Reset() {
 	*x = ChargeResponse{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -652,7 +935,7 @@ func (x *ChargeResponse) String() string {
 func (*ChargeResponse) ProtoMessage() {}
 
 func (x *ChargeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -665,7 +948,7 @@ func (x *ChargeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChargeResponse.ProtoReflect.Descriptor instead.
 func (*ChargeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ChargeResponse) GetDecision() *throttlekitv1.Decision {
@@ -759,7 +1042,7 @@ type PolicyTraits struct {
 
 func (x *PolicyTraits) Reset() {
 	*x = PolicyTraits{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -771,7 +1054,7 @@ func (x *PolicyTraits) String() string {
 func (*PolicyTraits) ProtoMessage() {}
 
 func (x *PolicyTraits) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -784,7 +1067,7 @@ func (x *PolicyTraits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyTraits.ProtoReflect.Descriptor instead.
 func (*PolicyTraits) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PolicyTraits) GetLeasable() bool {
@@ -837,7 +1120,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -849,7 +1132,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -862,7 +1145,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SettleRequest) GetId() string {
@@ -891,7 +1174,7 @@ type RenewPermitsRequest struct {
 
 func (x *RenewPermitsRequest) Reset() {
 	*x = RenewPermitsRequest{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -903,7 +1186,7 @@ func (x *RenewPermitsRequest) String() string {
 func (*RenewPermitsRequest) ProtoMessage() {}
 
 func (x *RenewPermitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -916,7 +1199,7 @@ func (x *RenewPermitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewPermitsRequest.ProtoReflect.Descriptor instead.
 func (*RenewPermitsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RenewPermitsRequest) GetId() string {
@@ -946,7 +1229,7 @@ type RenewPermitsResponse struct {
 
 func (x *RenewPermitsResponse) Reset() {
 	*x = RenewPermitsResponse{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -958,7 +1241,7 @@ func (x *RenewPermitsResponse) String() string {
 func (*RenewPermitsResponse) ProtoMessage() {}
 
 func (x *RenewPermitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -971,7 +1254,7 @@ func (x *RenewPermitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewPermitsResponse.ProtoReflect.Descriptor instead.
 func (*RenewPermitsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RenewPermitsResponse) GetTtlMs() int64 {
@@ -1012,7 +1295,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1024,7 +1307,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1037,7 +1320,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SettleResponse) GetRepeated() bool {
@@ -1080,7 +1363,7 @@ var File_tkcoord_v1_charge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/charge.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\x9f\x04\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xbb\x04\n" +
 	"\rChargeRequest\x12,\n" +
 	"\x05parts\x18\x01 \x03(\v2\x16.tkcoord.v1.ChargePartR\x05parts\x12*\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x16.tkcoord.v1.ChargeModeR\x04mode\x129\n" +
@@ -1098,11 +1381,27 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\rmay_fail_open\x18\v \x01(\bR\vmayFailOpen\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\f \x01(\tR\trequestId\x12#\n" +
-	"\rfirst_attempt\x18\r \x01(\bR\ffirstAttemptB\n" +
+	"\rfirst_attempt\x18\r \x01(\bR\ffirstAttempt\x12\x1a\n" +
+	"\bundoable\x18\x0e \x01(\bR\bundoableB\n" +
 	"\n" +
 	"\b_wait_msB\n" +
 	"\n" +
-	"\b_poll_ms\"\xce\x01\n" +
+	"\b_poll_ms\"\xaa\x01\n" +
+	"\vUndoRequest\x121\n" +
+	"\x06charge\x18\x01 \x01(\v2\x19.tkcoord.v1.ChargeRequestR\x06charge\x12-\n" +
+	"\x05batch\x18\x02 \x01(\v2\x17.tkcoord.v1.BatchHeaderR\x05batch\x12\x1a\n" +
+	"\bposition\x18\x03 \x01(\rR\bposition\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x04 \x01(\tR\tclusterId\"A\n" +
+	"\fUndoResponse\x121\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x17.tkcoord.v1.UndoOutcomeR\aoutcome\"\x9c\x01\n" +
+	"\vBatchHeader\x12\x1f\n" +
+	"\vsequence_id\x18\x01 \x01(\fR\n" +
+	"sequenceId\x12\x16\n" +
+	"\x06epochs\x18\x02 \x03(\x04R\x06epochs\x12\x16\n" +
+	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x14\n" +
+	"\x05nonce\x18\x04 \x01(\x06R\x05nonce\x12&\n" +
+	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xce\x01\n" +
 	"\n" +
 	"WaitStatus\x12\x16\n" +
 	"\x06queued\x18\x01 \x01(\bR\x06queued\x12\x1d\n" +
@@ -1168,7 +1467,13 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x04late\x18\x02 \x01(\bR\x04late\x12\x14\n" +
 	"\x05costs\x18\x03 \x03(\x03R\x05costs\x12\x1a\n" +
 	"\bcanceled\x18\x04 \x01(\bR\bcanceled\x125\n" +
-	"\x17corrected_period_end_ms\x18x \x01(\x03R\x14correctedPeriodEndMs*U\n" +
+	"\x17corrected_period_end_ms\x18x \x01(\x03R\x14correctedPeriodEndMs*\x9d\x01\n" +
+	"\vUndoOutcome\x12\x1c\n" +
+	"\x18UNDO_OUTCOME_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16UNDO_OUTCOME_NOT_FOUND\x10\x01\x12 \n" +
+	"\x1cUNDO_OUTCOME_NOTHING_CHARGED\x10\x02\x12\x15\n" +
+	"\x11UNDO_OUTCOME_KEPT\x10\x03\x12\x1b\n" +
+	"\x17UNDO_OUTCOME_GIVEN_BACK\x10\x04*U\n" +
 	"\n" +
 	"ChargeMode\x12\x1b\n" +
 	"\x17CHARGE_MODE_UNSPECIFIED\x10\x00\x12\x14\n" +
@@ -1178,9 +1483,10 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x1cCHARGE_OPERATION_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16CHARGE_OPERATION_CHECK\x10\x01\x12\x1a\n" +
 	"\x16CHARGE_OPERATION_DEBIT\x10\x02\x12\x19\n" +
-	"\x15CHARGE_OPERATION_PEEK\x10\x032\xde\x01\n" +
+	"\x15CHARGE_OPERATION_PEEK\x10\x032\x99\x02\n" +
 	"\aCharges\x12?\n" +
-	"\x06Charge\x12\x19.tkcoord.v1.ChargeRequest\x1a\x1a.tkcoord.v1.ChargeResponse\x12?\n" +
+	"\x06Charge\x12\x19.tkcoord.v1.ChargeRequest\x1a\x1a.tkcoord.v1.ChargeResponse\x129\n" +
+	"\x04Undo\x12\x17.tkcoord.v1.UndoRequest\x1a\x18.tkcoord.v1.UndoResponse\x12?\n" +
 	"\x06Settle\x12\x19.tkcoord.v1.SettleRequest\x1a\x1a.tkcoord.v1.SettleResponse\x12Q\n" +
 	"\fRenewPermits\x12\x1f.tkcoord.v1.RenewPermitsRequest\x1a .tkcoord.v1.RenewPermitsResponseBL\n" +
 	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
@@ -1197,45 +1503,54 @@ func file_tkcoord_v1_charge_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_charge_proto_rawDescData
 }
 
-var file_tkcoord_v1_charge_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_charge_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_tkcoord_v1_charge_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_tkcoord_v1_charge_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_tkcoord_v1_charge_proto_goTypes = []any{
-	(ChargeMode)(0),                // 0: tkcoord.v1.ChargeMode
-	(ChargeOperation)(0),           // 1: tkcoord.v1.ChargeOperation
-	(*ChargeRequest)(nil),          // 2: tkcoord.v1.ChargeRequest
-	(*WaitStatus)(nil),             // 3: tkcoord.v1.WaitStatus
-	(*ChargePart)(nil),             // 4: tkcoord.v1.ChargePart
-	(*ReservationTerms)(nil),       // 5: tkcoord.v1.ReservationTerms
-	(*ChargeResponse)(nil),         // 6: tkcoord.v1.ChargeResponse
-	(*PolicyTraits)(nil),           // 7: tkcoord.v1.PolicyTraits
-	(*SettleRequest)(nil),          // 8: tkcoord.v1.SettleRequest
-	(*RenewPermitsRequest)(nil),    // 9: tkcoord.v1.RenewPermitsRequest
-	(*RenewPermitsResponse)(nil),   // 10: tkcoord.v1.RenewPermitsResponse
-	(*SettleResponse)(nil),         // 11: tkcoord.v1.SettleResponse
-	nil,                            // 12: tkcoord.v1.PolicyTraits.WindowMsByNameEntry
-	(*throttlekitv1.Decision)(nil), // 13: throttlekit.v1.Decision
+	(UndoOutcome)(0),               // 0: tkcoord.v1.UndoOutcome
+	(ChargeMode)(0),                // 1: tkcoord.v1.ChargeMode
+	(ChargeOperation)(0),           // 2: tkcoord.v1.ChargeOperation
+	(*ChargeRequest)(nil),          // 3: tkcoord.v1.ChargeRequest
+	(*UndoRequest)(nil),            // 4: tkcoord.v1.UndoRequest
+	(*UndoResponse)(nil),           // 5: tkcoord.v1.UndoResponse
+	(*BatchHeader)(nil),            // 6: tkcoord.v1.BatchHeader
+	(*WaitStatus)(nil),             // 7: tkcoord.v1.WaitStatus
+	(*ChargePart)(nil),             // 8: tkcoord.v1.ChargePart
+	(*ReservationTerms)(nil),       // 9: tkcoord.v1.ReservationTerms
+	(*ChargeResponse)(nil),         // 10: tkcoord.v1.ChargeResponse
+	(*PolicyTraits)(nil),           // 11: tkcoord.v1.PolicyTraits
+	(*SettleRequest)(nil),          // 12: tkcoord.v1.SettleRequest
+	(*RenewPermitsRequest)(nil),    // 13: tkcoord.v1.RenewPermitsRequest
+	(*RenewPermitsResponse)(nil),   // 14: tkcoord.v1.RenewPermitsResponse
+	(*SettleResponse)(nil),         // 15: tkcoord.v1.SettleResponse
+	nil,                            // 16: tkcoord.v1.PolicyTraits.WindowMsByNameEntry
+	(*throttlekitv1.Decision)(nil), // 17: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_charge_proto_depIdxs = []int32{
-	4,  // 0: tkcoord.v1.ChargeRequest.parts:type_name -> tkcoord.v1.ChargePart
-	0,  // 1: tkcoord.v1.ChargeRequest.mode:type_name -> tkcoord.v1.ChargeMode
-	1,  // 2: tkcoord.v1.ChargeRequest.operation:type_name -> tkcoord.v1.ChargeOperation
-	5,  // 3: tkcoord.v1.ChargeRequest.reservation:type_name -> tkcoord.v1.ReservationTerms
-	13, // 4: tkcoord.v1.ChargeResponse.decision:type_name -> throttlekit.v1.Decision
-	13, // 5: tkcoord.v1.ChargeResponse.parts:type_name -> throttlekit.v1.Decision
-	7,  // 6: tkcoord.v1.ChargeResponse.policies:type_name -> tkcoord.v1.PolicyTraits
-	3,  // 7: tkcoord.v1.ChargeResponse.wait:type_name -> tkcoord.v1.WaitStatus
-	12, // 8: tkcoord.v1.PolicyTraits.window_ms_by_name:type_name -> tkcoord.v1.PolicyTraits.WindowMsByNameEntry
-	2,  // 9: tkcoord.v1.Charges.Charge:input_type -> tkcoord.v1.ChargeRequest
-	8,  // 10: tkcoord.v1.Charges.Settle:input_type -> tkcoord.v1.SettleRequest
-	9,  // 11: tkcoord.v1.Charges.RenewPermits:input_type -> tkcoord.v1.RenewPermitsRequest
-	6,  // 12: tkcoord.v1.Charges.Charge:output_type -> tkcoord.v1.ChargeResponse
-	11, // 13: tkcoord.v1.Charges.Settle:output_type -> tkcoord.v1.SettleResponse
-	10, // 14: tkcoord.v1.Charges.RenewPermits:output_type -> tkcoord.v1.RenewPermitsResponse
-	12, // [12:15] is the sub-list for method output_type
-	9,  // [9:12] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	8,  // 0: tkcoord.v1.ChargeRequest.parts:type_name -> tkcoord.v1.ChargePart
+	1,  // 1: tkcoord.v1.ChargeRequest.mode:type_name -> tkcoord.v1.ChargeMode
+	2,  // 2: tkcoord.v1.ChargeRequest.operation:type_name -> tkcoord.v1.ChargeOperation
+	9,  // 3: tkcoord.v1.ChargeRequest.reservation:type_name -> tkcoord.v1.ReservationTerms
+	3,  // 4: tkcoord.v1.UndoRequest.charge:type_name -> tkcoord.v1.ChargeRequest
+	6,  // 5: tkcoord.v1.UndoRequest.batch:type_name -> tkcoord.v1.BatchHeader
+	0,  // 6: tkcoord.v1.UndoResponse.outcome:type_name -> tkcoord.v1.UndoOutcome
+	17, // 7: tkcoord.v1.ChargeResponse.decision:type_name -> throttlekit.v1.Decision
+	17, // 8: tkcoord.v1.ChargeResponse.parts:type_name -> throttlekit.v1.Decision
+	11, // 9: tkcoord.v1.ChargeResponse.policies:type_name -> tkcoord.v1.PolicyTraits
+	7,  // 10: tkcoord.v1.ChargeResponse.wait:type_name -> tkcoord.v1.WaitStatus
+	16, // 11: tkcoord.v1.PolicyTraits.window_ms_by_name:type_name -> tkcoord.v1.PolicyTraits.WindowMsByNameEntry
+	3,  // 12: tkcoord.v1.Charges.Charge:input_type -> tkcoord.v1.ChargeRequest
+	4,  // 13: tkcoord.v1.Charges.Undo:input_type -> tkcoord.v1.UndoRequest
+	12, // 14: tkcoord.v1.Charges.Settle:input_type -> tkcoord.v1.SettleRequest
+	13, // 15: tkcoord.v1.Charges.RenewPermits:input_type -> tkcoord.v1.RenewPermitsRequest
+	10, // 16: tkcoord.v1.Charges.Charge:output_type -> tkcoord.v1.ChargeResponse
+	5,  // 17: tkcoord.v1.Charges.Undo:output_type -> tkcoord.v1.UndoResponse
+	15, // 18: tkcoord.v1.Charges.Settle:output_type -> tkcoord.v1.SettleResponse
+	14, // 19: tkcoord.v1.Charges.RenewPermits:output_type -> tkcoord.v1.RenewPermitsResponse
+	16, // [16:20] is the sub-list for method output_type
+	12, // [12:16] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_charge_proto_init() }
@@ -1249,8 +1564,8 @@ func file_tkcoord_v1_charge_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_charge_proto_rawDesc), len(file_tkcoord_v1_charge_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   11,
+			NumEnums:      3,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Charges_Charge_FullMethodName       = "/tkcoord.v1.Charges/Charge"
+	Charges_Undo_FullMethodName         = "/tkcoord.v1.Charges/Undo"
 	Charges_Settle_FullMethodName       = "/tkcoord.v1.Charges/Settle"
 	Charges_RenewPermits_FullMethodName = "/tkcoord.v1.Charges/RenewPermits"
 )
@@ -64,6 +65,24 @@ type ChargesClient interface {
 	// others, or policies of a region with those of the root. If a later step is refused, the earlier
 	// ones stay charged. A reservation that is denied or refused never charges any part.
 	Charge(ctx context.Context, in *ChargeRequest, opts ...grpc.CallOption) (*ChargeResponse, error)
+	// Undo gives back what a request was charged, if its caller has not served it. The request must have
+	// had a request_id, or must have been an item of a batch that is not acknowledged yet. Undo needs
+	// only the right to charge, works once, and is safe to repeat. Later attempts at the request fail
+	// with the reason UNDONE, even if none has arrived before.
+	//
+	// Fixed windows, fair shares and balances get their units back. The other strategies do so only
+	// under applicationRefunds, and not for a request with wait_ms. A leaky bucket never does. A
+	// reservation is canceled together with its final parts, and a waiting request leaves its queue.
+	//
+	// The cluster remembers a request_id for a minute, or for ten if the request is undoable. It never
+	// learns of a request that was paid from leased credits. Undo fails with these codes:
+	//
+	//   - INVALID_ARGUMENT: the request differs from the original, or is neither a check nor a reservation.
+	//   - ABORTED, with the reason BATCH_REUSED: the batch was acknowledged.
+	//   - UNIMPLEMENTED: a region has admitted a part as its home, from an escrow or by a fallback. Only the
+	//     parts under the region's own policies were given back.
+	//   - FAILED_PRECONDITION: the reservation was settled, or the key's home does not answer.
+	Undo(ctx context.Context, in *UndoRequest, opts ...grpc.CallOption) (*UndoResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
 	// windows, both apply only while the window of the reservation lasts, or is one of its key's
@@ -95,6 +114,16 @@ func (c *chargesClient) Charge(ctx context.Context, in *ChargeRequest, opts ...g
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ChargeResponse)
 	err := c.cc.Invoke(ctx, Charges_Charge_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *chargesClient) Undo(ctx context.Context, in *UndoRequest, opts ...grpc.CallOption) (*UndoResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UndoResponse)
+	err := c.cc.Invoke(ctx, Charges_Undo_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -161,6 +190,24 @@ type ChargesServer interface {
 	// others, or policies of a region with those of the root. If a later step is refused, the earlier
 	// ones stay charged. A reservation that is denied or refused never charges any part.
 	Charge(context.Context, *ChargeRequest) (*ChargeResponse, error)
+	// Undo gives back what a request was charged, if its caller has not served it. The request must have
+	// had a request_id, or must have been an item of a batch that is not acknowledged yet. Undo needs
+	// only the right to charge, works once, and is safe to repeat. Later attempts at the request fail
+	// with the reason UNDONE, even if none has arrived before.
+	//
+	// Fixed windows, fair shares and balances get their units back. The other strategies do so only
+	// under applicationRefunds, and not for a request with wait_ms. A leaky bucket never does. A
+	// reservation is canceled together with its final parts, and a waiting request leaves its queue.
+	//
+	// The cluster remembers a request_id for a minute, or for ten if the request is undoable. It never
+	// learns of a request that was paid from leased credits. Undo fails with these codes:
+	//
+	//   - INVALID_ARGUMENT: the request differs from the original, or is neither a check nor a reservation.
+	//   - ABORTED, with the reason BATCH_REUSED: the batch was acknowledged.
+	//   - UNIMPLEMENTED: a region has admitted a part as its home, from an escrow or by a fallback. Only the
+	//     parts under the region's own policies were given back.
+	//   - FAILED_PRECONDITION: the reservation was settled, or the key's home does not answer.
+	Undo(context.Context, *UndoRequest) (*UndoResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
 	// windows, both apply only while the window of the reservation lasts, or is one of its key's
@@ -190,6 +237,9 @@ type UnimplementedChargesServer struct{}
 
 func (UnimplementedChargesServer) Charge(context.Context, *ChargeRequest) (*ChargeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Charge not implemented")
+}
+func (UnimplementedChargesServer) Undo(context.Context, *UndoRequest) (*UndoResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Undo not implemented")
 }
 func (UnimplementedChargesServer) Settle(context.Context, *SettleRequest) (*SettleResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Settle not implemented")
@@ -232,6 +282,24 @@ func _Charges_Charge_Handler(srv interface{}, ctx context.Context, dec func(inte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ChargesServer).Charge(ctx, req.(*ChargeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Charges_Undo_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UndoRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ChargesServer).Undo(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Charges_Undo_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ChargesServer).Undo(ctx, req.(*UndoRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -282,6 +350,10 @@ var Charges_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Charge",
 			Handler:    _Charges_Charge_Handler,
+		},
+		{
+			MethodName: "Undo",
+			Handler:    _Charges_Undo_Handler,
 		},
 		{
 			MethodName: "Settle",

@@ -104,102 +104,6 @@ func (x *DecideRequest) GetRetry() bool {
 	return false
 }
 
-// BatchHeader identifies a batch, and acknowledges earlier ones. The cluster executes each item of
-// a batch at most once. It stores the item's decision until the batch is acknowledged, and answers
-// a retry with that decision. An item that failed with an error has no stored decision.
-type BatchHeader struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 16 random bytes that name the sender's sequence of batches. Sequences are scoped to the
-	// authenticated caller: the same bytes from another caller name another sequence.
-	SequenceId []byte `protobuf:"bytes,1,opt,name=sequence_id,json=sequenceId,proto3" json:"sequence_id,omitempty"`
-	// The epoch of the sequence in this cluster, followed by its epochs in the cluster's parent, in
-	// that cluster's parent, and so on. A missing or unknown epoch is 0. There are at most 16.
-	//
-	// A cluster assigns a new epoch whenever it creates its record of a sequence: on first use, after
-	// 10 minutes without a batch, and after a recovery. It refuses an item with any other epoch with
-	// the reason SEQUENCE_EPOCH, whose metadata has the current epoch and its level, which is its
-	// index in this list. The sender then puts the item into a new batch. The epochs of a batch never
-	// change, so a cluster that has forgotten a batch cannot execute a delayed copy of it.
-	Epochs []uint64 `protobuf:"varint,2,rep,packed,name=epochs,proto3" json:"epochs,omitempty"`
-	// The number of the batch in its sequence, counted from 1.
-	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
-	// A random number, which is the same in all retries of the batch. It tells apart the batches of
-	// two processes that have the same sequence, such as clones of a virtual machine. The second of
-	// them is refused with the reason BATCH_REUSED, and must start a new sequence.
-	Nonce uint64 `protobuf:"fixed64,4,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// The earlier batches that the sender may still retry, in ascending order, and at most 1024. All
-	// other earlier batches are acknowledged: the cluster drops their decisions, and refuses their
-	// items with the reason BATCH_REUSED.
-	Unacknowledged []uint64 `protobuf:"varint,5,rep,packed,name=unacknowledged,proto3" json:"unacknowledged,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *BatchHeader) Reset() {
-	*x = BatchHeader{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[1]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *BatchHeader) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*BatchHeader) ProtoMessage() {}
-
-func (x *BatchHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[1]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use BatchHeader.ProtoReflect.Descriptor instead.
-func (*BatchHeader) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{1}
-}
-
-func (x *BatchHeader) GetSequenceId() []byte {
-	if x != nil {
-		return x.SequenceId
-	}
-	return nil
-}
-
-func (x *BatchHeader) GetEpochs() []uint64 {
-	if x != nil {
-		return x.Epochs
-	}
-	return nil
-}
-
-func (x *BatchHeader) GetNumber() uint64 {
-	if x != nil {
-		return x.Number
-	}
-	return 0
-}
-
-func (x *BatchHeader) GetNonce() uint64 {
-	if x != nil {
-		return x.Nonce
-	}
-	return 0
-}
-
-func (x *BatchHeader) GetUnacknowledged() []uint64 {
-	if x != nil {
-		return x.Unacknowledged
-	}
-	return nil
-}
-
 // BatchItem is one request in a batch.
 type BatchItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -227,7 +131,7 @@ type BatchItem struct {
 
 func (x *BatchItem) Reset() {
 	*x = BatchItem{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -239,7 +143,7 @@ func (x *BatchItem) String() string {
 func (*BatchItem) ProtoMessage() {}
 
 func (x *BatchItem) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -252,7 +156,7 @@ func (x *BatchItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchItem.ProtoReflect.Descriptor instead.
 func (*BatchItem) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *BatchItem) GetPosition() uint32 {
@@ -318,7 +222,7 @@ type DecideResponse struct {
 
 func (x *DecideResponse) Reset() {
 	*x = DecideResponse{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -330,7 +234,7 @@ func (x *DecideResponse) String() string {
 func (*DecideResponse) ProtoMessage() {}
 
 func (x *DecideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -343,7 +247,7 @@ func (x *DecideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecideResponse.ProtoReflect.Descriptor instead.
 func (*DecideResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *DecideResponse) GetNumber() uint64 {
@@ -404,7 +308,7 @@ type BatchResult struct {
 
 func (x *BatchResult) Reset() {
 	*x = BatchResult{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -416,7 +320,7 @@ func (x *BatchResult) String() string {
 func (*BatchResult) ProtoMessage() {}
 
 func (x *BatchResult) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -429,7 +333,7 @@ func (x *BatchResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResult.ProtoReflect.Descriptor instead.
 func (*BatchResult) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *BatchResult) GetPosition() uint32 {
@@ -488,7 +392,7 @@ type EndSequenceRequest struct {
 
 func (x *EndSequenceRequest) Reset() {
 	*x = EndSequenceRequest{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -500,7 +404,7 @@ func (x *EndSequenceRequest) String() string {
 func (*EndSequenceRequest) ProtoMessage() {}
 
 func (x *EndSequenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -513,7 +417,7 @@ func (x *EndSequenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSequenceRequest.ProtoReflect.Descriptor instead.
 func (*EndSequenceRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *EndSequenceRequest) GetSequenceId() []byte {
@@ -545,7 +449,7 @@ type EndSequenceResponse struct {
 
 func (x *EndSequenceResponse) Reset() {
 	*x = EndSequenceResponse{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -557,7 +461,7 @@ func (x *EndSequenceResponse) String() string {
 func (*EndSequenceResponse) ProtoMessage() {}
 
 func (x *EndSequenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -570,7 +474,7 @@ func (x *EndSequenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSequenceResponse.ProtoReflect.Descriptor instead.
 func (*EndSequenceResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{5}
 }
 
 var File_tkcoord_v1_decide_proto protoreflect.FileDescriptor
@@ -586,14 +490,7 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x04 \x01(\tR\tclusterId\x12\x14\n" +
-	"\x05retry\x18\x05 \x01(\bR\x05retry\"\x9c\x01\n" +
-	"\vBatchHeader\x12\x1f\n" +
-	"\vsequence_id\x18\x01 \x01(\fR\n" +
-	"sequenceId\x12\x16\n" +
-	"\x06epochs\x18\x02 \x03(\x04R\x06epochs\x12\x16\n" +
-	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05nonce\x18\x04 \x01(\x06R\x05nonce\x12&\n" +
-	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xdb\x01\n" +
+	"\x05retry\x18\x05 \x01(\bR\x05retry\"\xdb\x01\n" +
 	"\tBatchItem\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x121\n" +
 	"\x06charge\x18\x02 \x01(\v2\x19.tkcoord.v1.ChargeRequestR\x06charge\x12\x14\n" +
@@ -638,23 +535,23 @@ func file_tkcoord_v1_decide_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_decide_proto_rawDescData
 }
 
-var file_tkcoord_v1_decide_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_tkcoord_v1_decide_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_tkcoord_v1_decide_proto_goTypes = []any{
 	(*DecideRequest)(nil),       // 0: tkcoord.v1.DecideRequest
-	(*BatchHeader)(nil),         // 1: tkcoord.v1.BatchHeader
-	(*BatchItem)(nil),           // 2: tkcoord.v1.BatchItem
-	(*DecideResponse)(nil),      // 3: tkcoord.v1.DecideResponse
-	(*BatchResult)(nil),         // 4: tkcoord.v1.BatchResult
-	(*EndSequenceRequest)(nil),  // 5: tkcoord.v1.EndSequenceRequest
-	(*EndSequenceResponse)(nil), // 6: tkcoord.v1.EndSequenceResponse
+	(*BatchItem)(nil),           // 1: tkcoord.v1.BatchItem
+	(*DecideResponse)(nil),      // 2: tkcoord.v1.DecideResponse
+	(*BatchResult)(nil),         // 3: tkcoord.v1.BatchResult
+	(*EndSequenceRequest)(nil),  // 4: tkcoord.v1.EndSequenceRequest
+	(*EndSequenceResponse)(nil), // 5: tkcoord.v1.EndSequenceResponse
+	(*BatchHeader)(nil),         // 6: tkcoord.v1.BatchHeader
 	(*ChargeRequest)(nil),       // 7: tkcoord.v1.ChargeRequest
 	(*ChargeResponse)(nil),      // 8: tkcoord.v1.ChargeResponse
 }
 var file_tkcoord_v1_decide_proto_depIdxs = []int32{
-	1, // 0: tkcoord.v1.DecideRequest.header:type_name -> tkcoord.v1.BatchHeader
-	2, // 1: tkcoord.v1.DecideRequest.items:type_name -> tkcoord.v1.BatchItem
+	6, // 0: tkcoord.v1.DecideRequest.header:type_name -> tkcoord.v1.BatchHeader
+	1, // 1: tkcoord.v1.DecideRequest.items:type_name -> tkcoord.v1.BatchItem
 	7, // 2: tkcoord.v1.BatchItem.charge:type_name -> tkcoord.v1.ChargeRequest
-	4, // 3: tkcoord.v1.DecideResponse.results:type_name -> tkcoord.v1.BatchResult
+	3, // 3: tkcoord.v1.DecideResponse.results:type_name -> tkcoord.v1.BatchResult
 	8, // 4: tkcoord.v1.BatchResult.response:type_name -> tkcoord.v1.ChargeResponse
 	5, // [5:5] is the sub-list for method output_type
 	5, // [5:5] is the sub-list for method input_type
@@ -675,7 +572,7 @@ func file_tkcoord_v1_decide_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_decide_proto_rawDesc), len(file_tkcoord_v1_decide_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

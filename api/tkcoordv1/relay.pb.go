@@ -1476,7 +1476,7 @@ var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x17tkcoord/v1/decide.proto\"\x80\x02\n" +
+	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x17tkcoord/v1/charge.proto\"\x80\x02\n" +
 	"\x0eForwardRequest\x12/\n" +
 	"\x05calls\x18\x01 \x03(\v2\x19.tkcoord.v1.ForwardedCallR\x05calls\x12\x1a\n" +
 	"\bcanceled\x18\x02 \x03(\x06R\bcanceled\x12,\n" +
@@ -1671,7 +1671,7 @@ func file_tkcoord_v1_relay_proto_init() {
 		return
 	}
 	file_tkcoord_v1_admin_proto_init()
-	file_tkcoord_v1_decide_proto_init()
+	file_tkcoord_v1_charge_proto_init()
 	file_tkcoord_v1_relay_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

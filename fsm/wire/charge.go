@@ -45,6 +45,7 @@ func ChargeFromProto(req *tkcoordv1.ChargeRequest) (fsm.Charge, error) {
 		return fsm.Charge{}, &fsm.FieldError{Field: "parts", Value: "0 of them", Want: "at least 1"}
 	}
 	c := fsm.Charge{Parts: make([]fsm.Part, len(req.Parts)), Mode: chargeModes[req.Mode], Operation: chargeOperations[req.Operation]}
+	c.Undoable = req.Undoable
 	if req.Reservation != nil {
 		c.Reservation = &fsm.ReservationTerms{
 			TTL: cmp.Or(clock.Millis(req.Reservation.TtlMs), DefaultReservationTTL), PermitTTL: clock.Millis(req.Reservation.PermitTtlMs),
@@ -95,7 +96,7 @@ func isPrefixOf(key, address string) bool {
 func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 	req := &tkcoordv1.ChargeRequest{
 		Parts: make([]*tkcoordv1.ChargePart, len(c.Parts)), Mode: tkcoordv1.ChargeMode(slices.Index(chargeModes, c.Mode)),
-		Operation: tkcoordv1.ChargeOperation(slices.Index(chargeOperations, c.Operation)),
+		Operation: tkcoordv1.ChargeOperation(slices.Index(chargeOperations, c.Operation)), Undoable: c.Undoable,
 	}
 	if c.Reservation != nil {
 		req.Reservation = &tkcoordv1.ReservationTerms{TtlMs: int64(c.Reservation.TTL), PermitTtlMs: int64(c.Reservation.PermitTTL)}
@@ -246,4 +247,15 @@ func RenewPermitsCommand(req *tkcoordv1.RenewPermitsRequest) (*fsm.RenewPermits,
 // RenewPermitsResponse converts the result of an [fsm.RenewPermits].
 func RenewPermitsResponse(r *fsm.Result) *tkcoordv1.RenewPermitsResponse {
 	return &tkcoordv1.RenewPermitsResponse{TtlMs: int64(r.PermitsRenewed.TTL), Revoked: r.PermitsRenewed.Revoked}
+}
+
+// UndoResponse returns the response to an undo. The numbers of the two types are equal. Only nodes send each other
+// fsm.UndoDecidedInRegion, which is an error for a client.
+func UndoResponse(outcome fsm.UndoOutcome) *tkcoordv1.UndoResponse {
+	return &tkcoordv1.UndoResponse{Outcome: tkcoordv1.UndoOutcome(outcome)}
+}
+
+// UndoOutcomeOf returns the outcome in the response to an undo.
+func UndoOutcomeOf(res *tkcoordv1.UndoResponse) fsm.UndoOutcome {
+	return fsm.UndoOutcome(res.GetOutcome())
 }

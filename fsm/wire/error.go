@@ -45,6 +45,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrUnknownReservation, Code: codes.NotFound, Reason: reason.UnknownReservation},
 	{Err: fsm.ErrNotHeld, Code: codes.NotFound, Reason: reason.NotHeld},
 	{Err: fsm.ErrSettled, Code: codes.FailedPrecondition, Reason: reason.AlreadySettled},
+	{Err: fsm.ErrUndone, Code: codes.FailedPrecondition, Reason: reason.Undone},
 	{Err: fsm.ErrNotCounted, Code: codes.FailedPrecondition, Reason: reason.NotCounted},
 	{Err: fsm.ErrHomeUnreachable, Code: codes.FailedPrecondition, Reason: reason.HomeUnreachable},
 	{Err: fsm.ErrLeasedElsewhere, Code: codes.FailedPrecondition, Reason: reason.LeasedElsewhere},

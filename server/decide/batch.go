@@ -1,6 +1,7 @@
 package decide
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -45,7 +46,7 @@ func (d *Decider) AnswerLocally(ctx context.Context, begin time.Time, x *Item) b
 		x.q, x.Err = d.accept(&x.Request)
 	}
 	if x.Err == nil {
-		x.Err = x.q.planWait(ctx, begin)
+		x.Err = cmp.Or(x.q.checkUndoable(), x.q.planWait(ctx, begin))
 	}
 	if x.Err != nil {
 		return true

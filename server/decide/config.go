@@ -63,8 +63,8 @@ type View interface {
 	IsServing() bool
 }
 
-// A Cluster takes requests to the leader. A Result has one decision for each part, or none after an error. The errors fall
-// into four classes:
+// A Cluster takes requests to the leader. A Result has one decision for each part, or none after an error. A request whose
+// caller has the method Charges.Undo is undone instead, and its Result has no decisions either. The errors fall into four classes:
 //
 //   - An error that wraps transport.ErrNotLeader, transport.ErrNotProposed or region.ErrParentUnreachable means that the
 //     request has had no effect.
@@ -95,6 +95,10 @@ type Node interface {
 	// AwaitTurn is like Cluster.Execute for a request whose latest result had Turn.IsQueued, but first waits for its turn until
 	// Queueing.PollEnd. It may return earlier with a result that is still queued.
 	AwaitTurn(ctx context.Context, r *Request) (Result, error)
+
+	// AwaitUndone returns once this cluster repeats no denial from before the undo r, which has given units back in the log entry with
+	// the given index. The index is 0 if the parent has executed the undo.
+	AwaitUndone(ctx context.Context, r *Request, index uint64)
 
 	// InRegion reports whether the cluster has a parent. Forward is called only if it has.
 	InRegion() bool

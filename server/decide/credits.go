@@ -40,9 +40,10 @@ func (q *request) isLeasable(i int) bool {
 }
 
 // appliesCreditsTo reports whether the node's credits have any part in q. They have none in a request that may be a repetition,
-// because only the log recognizes one, and because the response must stay as the log has stored it.
+// because only the log recognizes one, and because the response must stay as the log has stored it. Only the log can undo a
+// request, too.
 func (d *Decider) appliesCreditsTo(q *request) bool {
-	isPermitted := d.credits != nil && q.Credits != NoCredits
+	isPermitted := d.credits != nil && q.Credits != NoCredits && !q.Undoable
 	return isPermitted && q.isKnown && !q.Once.needsLog()
 }
 

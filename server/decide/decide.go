@@ -1,6 +1,7 @@
 package decide
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -65,7 +66,7 @@ func (d *Decider) Decide(ctx context.Context, r *Request) (Result, error) {
 	begin := time.Now()
 	q, err := d.accept(r)
 	if err == nil {
-		err = q.planWait(ctx, begin)
+		err = cmp.Or(q.checkUndoable(), q.planWait(ctx, begin))
 	}
 	if err != nil {
 		return Result{}, err

@@ -45,7 +45,8 @@
 //  5. split.go divides a request.
 //  6. undecided.go answers when nobody can decide.
 //  7. batch.go lets the items of a batch share their first attempt.
-//  8. edge.go has the steps that differ in an edge process.
+//  8. undo.go gives back what a request was charged.
+//  9. edge.go has the steps that differ in an edge process.
 //
 // This package is not a stable API.
 package decide

@@ -89,6 +89,8 @@ func (q *request) beginsInOwnLog() bool {
 		return false
 	case q.isMixed():
 		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative)
+	case q.Undoable:
+		return false
 	}
 	isServedFromEscrow := func(i int) bool { return !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation) }
 	return q.some(q.mayBeAtHome) || q.every(isServedFromEscrow)

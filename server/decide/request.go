@@ -64,17 +64,16 @@ func (r *Request) MaySkipLog() bool { return !r.SkipsCache && !r.Once.needsLog()
 //
 // The ID of a plain check is optional, and does not keep a first attempt from the node's credits and cached denials.
 func (r *Request) SetRequestID(id string, isFirstAttempt bool) {
-	asksToWait := r.Waiting.Arrival != 0 || (r.Waiting.WaitMs != nil && *r.Waiting.WaitMs > 0)
-	hasIncurredCost := slices.ContainsFunc(r.Parts, func(p fsm.Part) bool { return p.Incurred })
-	isPlainCheck := r.Mode == fsm.ModeAll && r.Reservation == nil && !asksToWait && !hasIncurredCost
+	mayWait := r.Waiting.Arrival != 0 || r.Waiting.asksToWait()
+	isPlainCheck := r.CanBeUndone() && r.Reservation == nil && !mayWait
 	r.Once = Once{Key: id, IsRequestID: true, IsOptional: isPlainCheck, IsRetry: !isFirstAttempt || !isPlainCheck}
 }
 
 // A Caller says on whose behalf a request is made.
 type Caller struct {
 	// Method is the full name of the gRPC method for which the caller has been authorized. The
-	// leader authorizes the request again for that method, and idempotency keys of different
-	// methods never match.
+	// leader authorizes the request again for that method, and the caller's own idempotency keys for
+	// different methods never match.
 	Method string
 	// Scope identifies the caller to whom the idempotency key belongs. It is nil for the node
 	// itself, and for callers that are not authenticated.
@@ -107,6 +106,10 @@ type Once struct {
 	// IsRetry is true if only the log may decide an item or a request with IsRequestID, because it may have been executed before.
 	IsRetry bool
 }
+
+// GeneratedKeyPrefix begins each Once.Key that stands for a request ID, or for a group of the parts of an item. Such a key is unique, so
+// it is not scoped to a method, and an undo can name it.
+const GeneratedKeyPrefix = "\x01"
 
 // mayRepeat reports whether an earlier attempt at the request may have been charged. Only the log
 // knows its result then.
@@ -164,6 +167,9 @@ type Result struct {
 	// wait, and is otherwise nil.
 	Turn       Turn
 	WaitStatus *tkcoordv1.WaitStatus
+
+	// Undone is the outcome of Decider.Undo, and is otherwise 0.
+	Undone fsm.UndoOutcome
 
 	// Index is the index of the log entry that has decided the request or, for a test, of the last
 	// entry before the read. It is 0 if no single entry has. Clock is the time of the decision on
@@ -242,7 +248,7 @@ func (d *Decider) resolve(q *request) {
 	if !q.isKnown || d.isAtEdge() {
 		return
 	}
-	if q.some(q.isDelegable) {
+	if q.some(q.isDelegable) && !q.Undoable {
 		d.node.Query(func(m *fsm.Machine) { q.regionMayBeHome = m.MayBeHome() })
 	}
 	if q.some(q.hasFallback) {

@@ -25,6 +25,9 @@ type group struct {
 	isOptional bool
 }
 
+// enforcedGroup is the name of the group that remains of a request without its parts in shadow mode.
+const enforcedGroup = "enforced"
+
 // split decides groups of the parts of q, one after the other, by passing each to decide. It stores
 // their decisions in res, which has those of all other parts, and returns res.
 //
@@ -112,7 +115,7 @@ func (q *request) subset(g group) *request {
 	isChosenByNode := q.Once.IsOptional && !q.Once.IsRequestID
 	switch h := q.Once.Batch; {
 	case h != nil:
-		key := fmt.Sprintf("%x/%d/%x/%d/%s", h.SequenceId, h.Number, h.Nonce, q.Once.Position, g.name)
+		key := GeneratedKeyPrefix + fmt.Sprintf("%x/%d/%x/%d/%s", h.SequenceId, h.Number, h.Nonce, q.Once.Position, g.name)
 		sub.Once = Once{Key: key, StoresDenial: true}
 		if q.Once.IsOptional {
 			sub.Once.IsRequestID, sub.Once.IsOptional, sub.Once.IsRetry = true, true, true
@@ -230,7 +233,7 @@ func (q *request) groupByShadow() (enforced group, inShadow []group) {
 		}
 		inShadow[n].parts = append(inShadow[n].parts, i)
 	}
-	return group{name: "enforced", parts: others}, inShadow
+	return group{name: enforcedGroup, parts: others}, inShadow
 }
 
 // haveAlternatives reports whether each of two lists of indexes has an alternative.

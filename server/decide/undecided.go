@@ -168,7 +168,7 @@ func (d *Decider) decideWithoutShadow(ctx context.Context, q *request, partial R
 	if len(rest) == 0 {
 		return res, nil
 	}
-	return d.split(ctx, q, res, []group{{name: "enforced", parts: rest}}, d.askOwner)
+	return d.split(ctx, q, res, []group{{name: enforcedGroup, parts: rest}}, d.askOwner)
 }
 
 // mayCause returns a function that reports whether the part with the index i is in shadow mode and
@@ -182,8 +182,13 @@ func (q *request) mayCause(err error) func(i int) bool {
 		if !q.isKnown || !isPlainStack || q.isAlternative(i) {
 			return false
 		}
-		needsRoot := isCutOff && q.isInherited(i) && q.isInShadow(i)
+		needsRoot := isCutOff && q.isLeftOutWhenCutOff(i)
 		mayBeIncompatible := IsInvalid(err) && q.Parts[i].Shadow
 		return needsRoot || mayBeIncompatible
 	}
+}
+
+// isLeftOutWhenCutOff reports whether decideWithoutShadow may leave out the part with the index i because the root is unreachable.
+func (q *request) isLeftOutWhenCutOff(i int) bool {
+	return q.isInherited(i) && q.isInShadow(i) && !q.isAlternative(i)
 }

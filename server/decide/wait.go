@@ -81,6 +81,9 @@ func (q *request) mayOutwait(decisions []strategy.Decision) bool {
 // asksToWait reports whether the caller of q has chosen to wait.
 func (q *request) asksToWait() bool { return q.Queueing != nil && !q.Queueing.IsDefault }
 
+// asksToWait reports whether the client has chosen a positive wait.
+func (o *WaitOptions) asksToWait() bool { return o.WaitMs != nil && *o.WaitMs > 0 }
+
 // validate reports the first field that is out of range.
 func (o *WaitOptions) validate() error {
 	maxPollMs := tkcoordv1.MaxPoll.Milliseconds()
@@ -322,8 +325,8 @@ func (q *request) describeWait(res *Result, turn time.Time) *tkcoordv1.WaitStatu
 	return s
 }
 
-// hasShortTurn reports whether a caller that learns of its turn late should wait again. That is a second charge, so it must not
-// happen under the policies that stand for money.
+// hasShortTurn reports whether a caller that learns of its turn late should wait again. That is a second charge unless the caller
+// undoes the first, which needs a request ID. Without one, it must not happen under the policies that stand for money.
 func (q *request) hasShortTurn() bool {
 	if !q.isKnown || !q.asksToWait() {
 		return false
@@ -333,5 +336,5 @@ func (q *request) hasShortTurn() bool {
 		isBilled := p.IsJournaled() || p.HasBillingPeriods()
 		return isBilled || p.IsBalance() || p.Then != ""
 	}
-	return !q.some(isPaid) && !q.every(q.isInShadow)
+	return (q.Once.IsRequestID || !q.some(isPaid)) && !q.every(q.isInShadow)
 }

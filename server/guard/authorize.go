@@ -187,6 +187,8 @@ func (g *Guard) AuthorizeCharge(ctx context.Context, method string, r *decide.Re
 	switch {
 	case r.Mode == fsm.ModeTest:
 		r.Once = decide.Once{}
+	case r.Once.Batch != nil:
+		err = scopeItem(call, &r.Once)
 	case r.Once.IsRequestID:
 		r.Once.Key, err = incoming.KeyOfRequestID(ctx, r.Once.Key)
 	default:
@@ -203,6 +205,19 @@ func (g *Guard) AuthorizeCharge(ctx context.Context, method string, r *decide.Re
 		r.Reservation.Owner = string(incoming.CallerScope(call.Caller))
 	}
 	return nil
+}
+
+// scopeItem validates the header of the item that an undo names in once, and scopes its sequence to the caller, as for a whole batch.
+func scopeItem(call *incoming.Call, once *decide.Once) error {
+	if once.Key != "" || len(call.IdempotencyKeys) > 0 {
+		return &fsm.FieldError{Field: "batch", Value: "one together with a request ID or an idempotency key", Want: "only one of them"}
+	}
+	header, err := wire.BatchHeaderFromProto(once.Batch)
+	if err != nil {
+		return err
+	}
+	once.Batch.SequenceId = incoming.ScopeSequence(incoming.CallerScope(call.Caller), once.Batch.SequenceId)
+	return header.Validate()
 }
 
 // refuse records that c may not make its call of method, for the reason denial, and returns a status error that

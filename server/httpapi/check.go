@@ -32,6 +32,8 @@ type Stack struct {
 	Also   []Part `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are charged, or none."`
 	AnyOf  bool   `json:"any_of,omitempty" doc:"Allow the request if any part has enough units, and charge each part that has."`
 	Strict bool   `json:"strict,omitempty" doc:"If true, no leased credits pay for the check, so it gets the cluster's own count."`
+
+	Undoable bool `json:"undoable,omitempty" doc:"True if the check may be undone after its decision. It needs a request_id or a batch."`
 }
 
 // toRequest returns the request for a check of the stack.
@@ -43,6 +45,7 @@ func (s *Stack) toRequest(waiting Waiting) decide.Request {
 		parts[i].Alternative = s.AnyOf && len(parts) > 1
 	}
 	r := newCheck(parts, waiting)
+	r.Undoable = s.Undoable
 	if s.Strict {
 		r.Credits = decide.NoCredits
 	}
@@ -62,6 +65,15 @@ type CheckRequest struct {
 	Waiting
 	RequestIdentity
 	FirstAttempt bool `json:"first_attempt,omitempty" doc:"True if request_id was never sent before. The check may then skip the log."`
+}
+
+// toIdentifiedRequest returns the request for the check, with its ID.
+func (b *CheckRequest) toIdentifiedRequest() *decide.Request {
+	r := b.toRequest(b.Waiting)
+	if b.RequestID != "" {
+		r.SetRequestID(b.RequestID, b.FirstAttempt)
+	}
+	return &r
 }
 
 // A RequestIdentity has the ID under which a request is retried.
@@ -100,6 +112,7 @@ func (s *Server) addChecks(api *router) {
 		mayDeny: true,
 	}, s.check)
 	s.addBatchOfChecks(api)
+	s.addUndoOfChecks(api)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/peek", id: "peek", tag: "Decisions", rpc: tkcoordv1.Charges_Charge_FullMethodName,
 		summary: "Get the decision for a cost of 1 without charging it",
@@ -113,11 +126,7 @@ func (s *Server) addChecks(api *router) {
 
 func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*admissionResponse[jsonv1.CheckResponse], error) {
 	b := &in.body
-	r := b.toRequest(b.Waiting)
-	if b.RequestID != "" {
-		r.SetRequestID(b.RequestID, b.FirstAttempt)
-	}
-	res, v, err := check(ctx, &r)
+	res, v, err := check(ctx, b.toIdentifiedRequest())
 	if err != nil {
 		return nil, err
 	}

@@ -137,13 +137,11 @@ func (o *checksOutput) convertBatch(in *checksInput, decoder *bodyDecoder) error
 	}
 	checks := make([]decodedCheck, len(in.checks))
 	for i, text := range in.checks {
-		check, x, position := &checks[i], &o.batch.Items[i], int64(i)
-		if len(positions) > 0 {
-			position = positions[i]
+		position, err := in.body.positionOf(i)
+		if err != nil {
+			return err
 		}
-		if position < 0 || position >= fsm.MaxBatchItems {
-			return invalidf("positions: got %d, want 0 to %d", position, fsm.MaxBatchItems-1)
-		}
+		check, x := &checks[i], &o.batch.Items[i]
 		check.problem = decoder.decode([]byte(text.Raw), reflect.ValueOf(&check.BatchedCheck).Elem())
 		if check.problem == nil {
 			x.Request = check.toRequest(Waiting{WaitMs: check.WaitMs})
@@ -153,7 +151,7 @@ func (o *checksOutput) convertBatch(in *checksInput, decoder *bodyDecoder) error
 		for j := range x.Parts {
 			x.Parts[j].ShortenKey()
 		}
-		x.Once = decide.Once{Position: uint32(position), IsOptional: true}
+		x.Once = decide.Once{Position: position, IsOptional: true}
 		o.checks[x.Once.Position] = check
 	}
 	return nil
@@ -161,6 +159,18 @@ func (o *checksOutput) convertBatch(in *checksInput, decoder *bodyDecoder) error
 
 // errInvalidCheck stands for decodedCheck.problem in the metrics.
 var errInvalidCheck = wire.Error(codes.InvalidArgument, "the check is invalid", reason.Invalid, nil)
+
+// positionOf returns the position of the check with the index i. r.Positions must be empty, or have that index.
+func (r *ChecksRequest) positionOf(i int) (uint32, error) {
+	position := int64(i)
+	if len(r.Positions) > 0 {
+		position = r.Positions[i]
+	}
+	if position < 0 || position >= fsm.MaxBatchItems {
+		return 0, invalidf("positions: got %d, want 0 to %d", position, fsm.MaxBatchItems-1)
+	}
+	return uint32(position), nil
+}
 
 func (r *ChecksRequest) convertHeader() (*tkcoordv1.BatchHeader, error) {
 	h := &tkcoordv1.BatchHeader{Number: uint64(r.Number), Nonce: uint64(r.Nonce)}

@@ -84,6 +84,12 @@ func (s *Server) addReservations(api *router) {
 		mayDeny: true,
 	}, s.reserve)
 	register(api, operation{
+		method: http.MethodPost, path: "/v1/reservations/undo", id: "undo-reservation", tag: tag,
+		rpc: tkcoordv1.Charges_Undo_FullMethodName, summary: "Give back a reservation whose work has not begun",
+		description: "The body is that of the reservation, with its request_id. Its final parts are given back too, and its permits " +
+			"are released. It is safe to retry.",
+	}, undoReservation)
+	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations/{id}/renew", id: "renew-reservation-permits", tag: tag,
 		rpc: tkcoordv1.Charges_RenewPermits_FullMethodName, summary: "Extend the permits of a reservation",
 		description: "It does not extend the reservation itself, and never restores permits that have expired. It is safe to retry.",
@@ -107,15 +113,19 @@ func (s *Server) addReservations(api *router) {
 	}, cancelReservation)
 }
 
-func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*admissionResponse[jsonv1.ReserveResponse], error) {
-	b := &in.body
+// listParts returns all parts of the reservation.
+func (b *ReserveRequest) listParts() []ReservedPart {
+	return append([]ReservedPart{b.ReservedPart}, b.Also...)
+}
+
+// toRequest returns the request for the reservation, with its ID.
+func (b *ReserveRequest) toRequest() (*decide.Request, error) {
 	if b.AnyOf {
 		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
 	}
-	parts := append([]ReservedPart{b.ReservedPart}, b.Also...)
 	r := &decide.Request{Waiting: b.toOptions(), Charge: fsm.Charge{
 		Reservation: &fsm.ReservationTerms{TTL: clock.Millis(b.TTLMs), PermitTTL: clock.Millis(b.PermitTTLMs)},
-		Parts: convertAll(parts, func(p ReservedPart) fsm.Part {
+		Parts: convertAll(b.listParts(), func(p ReservedPart) fsm.Part {
 			part := p.toPart(p.Cost)
 			part.Estimate = !p.Final
 			return part
@@ -124,11 +134,19 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*admi
 	if b.RequestID != "" {
 		r.SetRequestID(b.RequestID, false)
 	}
+	return r, nil
+}
+
+func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*admissionResponse[jsonv1.ReserveResponse], error) {
+	r, err := in.body.toRequest()
+	if err != nil {
+		return nil, err
+	}
 	res, err := requestIn(ctx).Charge(ctx, tkcoordv1.Charges_Charge_FullMethodName, s.cfg.Backend.Decide, r)
 	if err != nil {
 		return nil, err
 	}
-	v := r.Join(res.Decisions)
+	parts, v := in.body.listParts(), r.Join(res.Decisions)
 	s.setLimitHeaders(ctx, parts[v.Binding].Policy, v.Decision())
 	subjects := convertAll(parts, func(p ReservedPart) jsonv1.Subject { return p.Subject })
 	out := jsonv1.ReserveResponse{CheckResponse: jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))}

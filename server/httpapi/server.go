@@ -43,6 +43,7 @@ const (
 // A Backend has the methods of service.Services that need no replica. It must be safe for concurrent use.
 type Backend interface {
 	Decide(context.Context, *decide.Request) (decide.Result, error)
+	Undo(context.Context, *decide.Request) (decide.Result, error)
 	TraitsOf(policy string) *tkcoordv1.PolicyTraits
 	NodeState() string
 }

@@ -227,18 +227,41 @@ var errTurnInLog = fmt.Errorf("%w: the request's turn is still being decided", t
 
 // withdraw ends the wait of the request that c, which has its denial, withdraws. A proxy may have kept the request's poll open.
 func (t *Table) withdraw(c *Request) {
-	w := t.findWaiter(c)
-	if w != nil && w.poll != nil {
+	denial := decide.Result{Decisions: slices.Clone(c.Result.Decisions), Clock: c.Result.Clock}
+	if w := t.findWaiter(c); w != nil && !t.endWait(w, denial, nil) {
+		c.Err = errTurnInLog
+	}
+}
+
+// endWait removes w, and gives its poll, if it has one, the outcome res and err. It does nothing and returns false if the turn of w is
+// being decided.
+func (t *Table) endWait(w *waiter, res decide.Result, err error) bool {
+	if w.poll != nil {
 		if w.poll.hasTurn {
-			c.Err = errTurnInLog
-			return
+			return false
 		}
 		w.poll.hasTurn = true
-		w.poll.request.Result, w.poll.request.Err = decide.Result{Decisions: slices.Clone(c.Result.Decisions), Clock: c.Result.Clock}, nil
+		w.poll.request.Result, w.poll.request.Err = res, err
 		close(w.poll.done)
 	}
 	t.remove(w, waitAbandoned)
+	return true
 }
+
+// RemoveUndone ends the wait of the request c, which the log has just undone. If its turn is being decided, the log refuses that turn.
+func (t *Table) RemoveUndone(c *Request) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	// After a late turn, the same request waits again with the same stamp, but under another key.
+	w := t.findWaiter(c)
+	if w == nil || !isSameKey(w.request.IdempotencyKey, c.IdempotencyKey) {
+		return
+	}
+	t.endWait(w, decide.Result{}, fsm.ErrUndone)
+}
+
+// isSameKey reports whether two idempotency keys, which may be nil, can belong to the same request.
+func isSameKey(a, b *fsm.IdempotencyKey) bool { return a == nil || b == nil || *a == *b }
 
 // findWaiter returns the waiter that an earlier call for the same request has left in a queue, or nil. Only a withdrawal finds a
 // waiter that has a poll.

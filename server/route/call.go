@@ -2,6 +2,7 @@ package route
 
 import (
 	"context"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -13,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/catalog"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/methods"
 	"github.com/tkcoord/tkcoord/transport"
@@ -135,14 +137,19 @@ func (c *Call) isRepeatable() bool {
 // wrapCommand returns the command for the log that executes cmd on behalf of the caller of c, and
 // only once if c has an idempotency key or is an item of a batch.
 func (c *Call) wrapCommand(cmd fsm.Command, storesDenial bool) (fsm.Command, error) {
-	if c.batch == nil {
-		return fsm.OnBehalfOf(c.owner, c.makeIdempotent(cmd, storesDenial)), nil
-	}
-	cmd, err := wire.SequencedCommand(c.batch, c.position, cmd)
+	cmd, err := c.identify(cmd, storesDenial)
 	if err != nil {
 		return nil, err
 	}
 	return fsm.OnBehalfOf(c.owner, cmd), nil
+}
+
+// identify wraps cmd in the command by which the log recognizes a repetition of c, if there is one.
+func (c *Call) identify(cmd fsm.Command, storesDenial bool) (fsm.Command, error) {
+	if c.batch == nil {
+		return c.makeIdempotent(cmd, storesDenial), nil
+	}
+	return wire.SequencedCommand(c.batch, c.position, cmd)
 }
 
 // makeIdempotent wraps cmd so that it is executed only once, if the call has an idempotency key.
@@ -157,7 +164,11 @@ func (c *Call) makeIdempotent(cmd fsm.Command, storesDenial bool) fsm.Command {
 
 // scopedKey returns the hash under which the log knows the call's idempotency key.
 func (c *Call) scopedKey() fsm.IdempotencyKey {
-	return incoming.Hash(c.method, string(c.scope), c.Request.firstPolicy(), c.idempotencyKey)
+	method := c.method
+	if strings.HasPrefix(c.idempotencyKey, decide.GeneratedKeyPrefix) {
+		method = ""
+	}
+	return incoming.Hash(method, string(c.scope), c.Request.firstPolicy(), c.idempotencyKey)
 }
 
 // cannotWait reports whether c is useless if it takes the given time, because its caller will have left.

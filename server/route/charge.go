@@ -22,8 +22,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// chargeOperations has the number by which nodes know the charges of each method for which methods.IsCharge is true. All
-// charges are executed alike. They differ only in who may make them, and in the scope of their idempotency keys.
+// chargeOperations has the number by which nodes know the charges of each method for which methods.IsCharge is true. Apart from
+// an UndoCall, all charges are executed alike. They differ only in who may make them, and in the scope of their idempotency keys.
 var chargeOperations = map[string]uint32{
 	throttlekitv1.RateLimiter_Check_FullMethodName:     1,
 	throttlekitv1.RateLimiter_Peek_FullMethodName:      2,
@@ -31,6 +31,7 @@ var chargeOperations = map[string]uint32{
 	throttlekitv1.RateLimiter_CheckMany_FullMethodName: 9,
 	envoyv1.ShouldRateLimit:                            14,
 	tkcoordv1.Charges_Charge_FullMethodName:            21,
+	tkcoordv1.Charges_Undo_FullMethodName:              undoOperation,
 }
 
 func init() {
@@ -66,10 +67,11 @@ func newChargeCall(r *decide.Request) *ChargeCall {
 	}
 	c := &ChargeCall{charge: &r.Charge, storesDenial: r.Once.StoresDenial, allowsSkippingLog: r.MaySkipLog()}
 	c.Call = Call{
-		Request: c, number: number, method: r.Caller.Method, priority: operations[number].priority,
+		number: number, method: r.Caller.Method, priority: operations[number].priority,
 		scope: r.Caller.Scope, owner: r.Caller.Owner, idempotencyKey: r.Once.Key, batch: r.Once.Batch, position: r.Once.Position,
 		maxPark: r.MaxWait, deadline: r.Deadline,
 	}
+	c.setRequest(number)
 	if r.Queueing != nil {
 		c.queueing = new(*r.Queueing)
 	}
@@ -77,6 +79,14 @@ func newChargeCall(r *decide.Request) *ChargeCall {
 		c.reservationOwner = []byte(r.Reservation.Owner)
 	}
 	return c
+}
+
+// setRequest sets c.Request for the operation with the given number.
+func (c *ChargeCall) setRequest(number uint32) {
+	c.Request = c
+	if number == undoOperation {
+		c.Request = UndoCall{c}
+	}
 }
 
 // DecideRequest is the reverse of newChargeCall, for a call that a region has forwarded.
@@ -103,6 +113,7 @@ func (c *ChargeCall) result(err error) (decide.Result, error) {
 	switch {
 	case err != nil:
 		return decide.Result{}, err
+	case c.number == undoOperation:
 	case len(c.charged.Decisions) != len(c.charge.Parts): // A caller has made the hashes of two requests collide.
 		return decide.Result{}, fsm.ErrOtherRequest
 	}
@@ -175,15 +186,20 @@ func (c *ChargeCall) describeAction() string {
 	return contractName(c.method)
 }
 
-func (c *ChargeCall) buildCommand(r *Router) (fsm.Command, error) {
-	cmd := c.charge
-	if cmd.Reservation != nil { // Each attempt gets a nonce of its own.
-		cmd = new(*cmd)
-		cmd.Reservation = new(*cmd.Reservation)
-		cmd.Reservation.Owner = string(c.reservationOwner)
-		_, _ = rand.Read(cmd.Reservation.Nonce[:]) // Read never fails.
+// chargeForLog returns the charge for one attempt. A reservation gets its owner, and a nonce of its own.
+func (c *ChargeCall) chargeForLog() *fsm.Charge {
+	if c.charge.Reservation == nil {
+		return c.charge
 	}
-	wrapped, err := c.wrapCommand(cmd, c.storesDenial)
+	cmd := new(*c.charge)
+	cmd.Reservation = new(*cmd.Reservation)
+	cmd.Reservation.Owner = string(c.reservationOwner)
+	_, _ = rand.Read(cmd.Reservation.Nonce[:]) // Read never fails.
+	return cmd
+}
+
+func (c *ChargeCall) buildCommand(r *Router) (fsm.Command, error) {
+	wrapped, err := c.wrapCommand(c.chargeForLog(), c.storesDenial)
 	if _, isBare := wrapped.(*fsm.Charge); isBare && c.owner != "" && c.isJournaled(r.catalog.Current()) {
 		wrapped = &fsm.OnBehalf{Caller: c.owner, Command: wrapped} // The journal names the caller.
 	}
@@ -245,7 +261,7 @@ func decodeCharge(w *tkcoordv1.Call) (*Call, error) {
 	if c.isTimed() {
 		c.receivedAt = time.Now()
 	}
-	c.Request = c
+	c.setRequest(w.Operation)
 	return &c.Call, nil
 }
 

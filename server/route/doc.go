@@ -30,8 +30,8 @@
 // # Reading order
 //
 //  1. router.go has the configuration, and call.go defines a call.
-//  2. charge.go and message.go have the two kinds of requests. operation.go describes the operations, which slots.go,
-//     leases.go, reservations.go and keys_commands.go define.
+//  2. charge.go and message.go have the two kinds of requests, and undo.go has the undo of a charge. operation.go describes the
+//     operations, which slots.go, leases.go, reservations.go and keys_commands.go define.
 //  3. cluster.go and message_dispatch.go have the entry points. dispatch.go, park.go, execute.go and write.go contain
 //     the path above. flood.go keeps floods out of the log, and confine.go keeps a call within the policies of its caller.
 //  4. relay.go forwards calls to the leader, parent.go to the parent, and encoding.go encodes them. forward.go and

@@ -44,6 +44,11 @@ func (r *Router) awaitKeyChange(ctx context.Context, c *Call) {
 		r.node.Replica().KeyChanges().Add([]transport.KeyChange{change})
 		return
 	}
+	r.awaitAppliedEverywhere(ctx, c.index)
+}
+
+// awaitAppliedEverywhere returns when every node has applied the entry with the given index, and at the latest after decide.MaxDenialAge.
+func (r *Router) awaitAppliedEverywhere(ctx context.Context, index uint64) {
 	admission.Yield(ctx)
 	ctx, cancel, _ := WithTimeout(ctx)
 	defer cancel()
@@ -52,10 +57,10 @@ func (r *Router) awaitKeyChange(ctx context.Context, c *Call) {
 	var all sync.WaitGroup
 	for _, m := range r.node.Members() {
 		if m.ID != r.node.ID() && m.GRPCAddress != "" {
-			all.Go(func() { r.awaitAppliedAt(ctx, &m, c.index) })
+			all.Go(func() { r.awaitAppliedAt(ctx, &m, index) })
 		}
 	}
-	_ = r.node.Replica().AwaitApplied(ctx, c.index) // It fails only when ctx ends.
+	_ = r.node.Replica().AwaitApplied(ctx, index) // It fails only when ctx ends.
 	all.Wait()
 }
 

@@ -22,20 +22,9 @@ func (s *Charges) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tk
 	if err := s.router.CheckClusterID(req.ClusterId); err != nil {
 		return nil, err
 	}
-	charge, err := wire.ChargeFromProto(req)
+	r, err := requestOf(req)
 	if err != nil {
 		return nil, rpcerr.Public(err, s.log)
-	}
-	r := &decide.Request{Charge: charge, Once: decide.Once{Key: req.IdempotencyKey}, Waiting: waitOptionsOf(req)}
-	r.CallerMayFailOpen = req.MayFailOpen
-	if req.RequestId != "" && req.IdempotencyKey != "" {
-		return nil, rpcerr.Public(incoming.ErrTwoIdentifiers, s.log)
-	}
-	if req.RequestId != "" {
-		r.SetRequestID(req.RequestId, req.FirstAttempt)
-	}
-	if !req.Strict {
-		r.Credits = decide.EarnedCredits
 	}
 	if err := s.guard.AuthorizeCharge(ctx, tkcoordv1.Charges_Charge_FullMethodName, r); err != nil {
 		return nil, err
@@ -45,6 +34,46 @@ func (s *Charges) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tk
 		return nil, err
 	}
 	return s.chargeResponse(&r.Charge, &res), nil
+}
+
+// Undo gives back what a request was charged; see charge.proto.
+func (s *Charges) Undo(ctx context.Context, req *tkcoordv1.UndoRequest) (*tkcoordv1.UndoResponse, error) {
+	if err := s.router.CheckClusterID(req.ClusterId); err != nil {
+		return nil, err
+	}
+	r, err := requestOf(req.Charge)
+	if err != nil {
+		return nil, rpcerr.Public(err, s.log)
+	}
+	r.Once.Batch, r.Once.Position = req.Batch, req.Position
+	if err := s.guard.AuthorizeCharge(ctx, tkcoordv1.Charges_Undo_FullMethodName, r); err != nil {
+		return nil, err
+	}
+	res, err := s.services.Undo(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	return wire.UndoResponse(res.Undone), nil
+}
+
+// requestOf converts req, which may be nil.
+func requestOf(req *tkcoordv1.ChargeRequest) (*decide.Request, error) {
+	charge, err := wire.ChargeFromProto(req)
+	if err != nil {
+		return nil, err
+	}
+	r := &decide.Request{Charge: charge, Once: decide.Once{Key: req.IdempotencyKey}, Waiting: waitOptionsOf(req)}
+	r.CallerMayFailOpen = req.MayFailOpen
+	if req.RequestId != "" && req.IdempotencyKey != "" {
+		return nil, incoming.ErrTwoIdentifiers
+	}
+	if req.RequestId != "" {
+		r.SetRequestID(req.RequestId, req.FirstAttempt)
+	}
+	if !req.Strict {
+		r.Credits = decide.EarnedCredits
+	}
+	return r, nil
 }
 
 // Settle ends a reservation with the real costs.

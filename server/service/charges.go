@@ -57,6 +57,15 @@ func (s *Services) Decide(ctx context.Context, r *decide.Request) (decide.Result
 	return res, nil
 }
 
+// Undo undoes a charge that package guard has authorized for Charges.Undo. The error is a status error.
+func (s *Services) Undo(ctx context.Context, r *decide.Request) (decide.Result, error) {
+	if !r.Caller.IsAuthorized {
+		return decide.Result{}, errUnauthorizedCharge
+	}
+	res, err := s.decider.Undo(ctx, r)
+	return res, rpcerr.Public(err, s.cfg.Log)
+}
+
 // DecideAndPace is like Decide, but returns only after the delay with which a leaky bucket has admitted the request. It is for
 // the requests with decide.Request.ChargesInAdvance whose clients would otherwise proceed at once.
 func (s *Services) DecideAndPace(ctx context.Context, r *decide.Request) (decide.Result, error) {

@@ -29,6 +29,10 @@ func (s *Services) ServeForwarded(ctx context.Context, region *incoming.Caller, 
 		var res decide.Result
 		res, err = s.decider.DecideForRegion(s.router.TraceContext(ctx, c), x.DecideRequest())
 		x.SetResult(res)
+	case route.UndoCall:
+		var res decide.Result
+		res, err = s.decider.UndoForRegion(s.router.TraceContext(ctx, c), x.DecideRequest())
+		x.SetResult(res)
 	case *route.MessageCall[*tkcoordv1.AcquireRequest, *tkcoordv1.AcquireResponse]:
 		if len(region.Name)+1+len(x.In.EdgeId) <= fsm.MaxEdgeIDLen {
 			x.In.EdgeId = region.Name + "/" + x.In.EdgeId

@@ -31,6 +31,9 @@ func (c *Cluster) Execute(ctx context.Context, r *decide.Request) (decide.Result
 	if slices.ContainsFunc(r.Parts, func(p fsm.Part) bool { return p.Limit != 0 || p.Requested.Limit != 0 || p.ReservingRule != 0 }) {
 		return decide.Result{}, errNamesLimit
 	}
+	if r.Caller.Method == tkcoordv1.Charges_Undo_FullMethodName {
+		return c.sendUndo(ctx, r)
+	}
 	req, sentAt := c.convertCharge(r), time.Now()
 	send := c.sendAlone
 	if c.fitsBatch(r) && proto.Size(req) <= maxItemBytes {
@@ -96,16 +99,7 @@ func (c *Cluster) sendInBatch(ctx context.Context, _ *decide.Request, req *tkcoo
 // recall may reverse it.
 func (c *Cluster) sendAlone(ctx context.Context, r *decide.Request, req *tkcoordv1.ChargeRequest) (*tkcoordv1.BatchResult, error) {
 	req.Strict = true // The node's own leases would compete with those of its edges.
-	req.WaitMs, req.PollMs, req.ArrivalUs = r.Waiting.WaitMs, r.Waiting.PollMs, r.Waiting.Arrival
-	if r.Once.Key != "" {
-		// At a node, the keys of different methods never match. The key of a part of a request is also too long to be sent.
-		key := incoming.Hash(r.Caller.Method, r.Once.Key)
-		if text := base64.RawURLEncoding.EncodeToString(key[:]); r.Once.IsRequestID {
-			req.RequestId, req.FirstAttempt = text, !r.Once.IsRetry
-		} else {
-			req.IdempotencyKey = text
-		}
-	}
+	setOptions(req, r)
 	res := new(tkcoordv1.ChargeResponse)
 	x := &call{
 		method: tkcoordv1.Charges_Charge_FullMethodName, req: req, res: res,
@@ -116,6 +110,39 @@ func (c *Cluster) sendAlone(ctx context.Context, r *decide.Request, req *tkcoord
 		x.hold += max(time.Millisecond, time.Until(r.Queueing.PollEnd))
 	}
 	return &tkcoordv1.BatchResult{Response: res, NoCache: true}, c.invoke(ctx, x)
+}
+
+// setOptions sets the fields of req that say how r waits, and by which key or ID the cluster recognizes it.
+func setOptions(req *tkcoordv1.ChargeRequest, r *decide.Request) {
+	req.WaitMs, req.PollMs, req.ArrivalUs = r.Waiting.WaitMs, r.Waiting.PollMs, r.Waiting.Arrival
+	// The key of a part of a request is too long to be sent as it is.
+	encode := func(scope string) string {
+		hash := incoming.Hash(scope, r.Once.Key)
+		return base64.RawURLEncoding.EncodeToString(hash[:])
+	}
+	switch {
+	case r.Once.Key == "":
+	case r.Once.IsRequestID:
+		req.RequestId, req.FirstAttempt = encode(""), !r.Once.IsRetry
+	default: // At a node, the keys of different methods never match.
+		req.IdempotencyKey = encode(r.Caller.Method)
+	}
+}
+
+// sendUndo has a node undo r.
+func (c *Cluster) sendUndo(ctx context.Context, r *decide.Request) (decide.Result, error) {
+	req := &tkcoordv1.UndoRequest{Charge: c.convertCharge(r), Batch: r.Once.Batch, Position: r.Once.Position}
+	setOptions(req.Charge, r)
+	res := new(tkcoordv1.UndoResponse)
+	if err := c.invoke(ctx, &call{method: tkcoordv1.Charges_Undo_FullMethodName, req: req, res: res, isRepeatable: true}); err != nil {
+		return decide.Result{}, err
+	}
+	if res.Outcome == tkcoordv1.UndoOutcome_UNDO_OUTCOME_GIVEN_BACK {
+		for i := range r.Parts {
+			c.NoteKeyChange(r.Parts[i].Policy, r.Parts[i].Key)
+		}
+	}
+	return decide.Result{Undone: wire.UndoOutcomeOf(res)}, nil
 }
 
 // noteDecisions lets the SDK keep the blocks in res, the result of r, which is at most age old. It marks res as not to be cached if one

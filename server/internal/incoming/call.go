@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/capacity"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
@@ -117,7 +118,7 @@ func KeyOfRequestID(ctx context.Context, id string) (string, error) {
 	if len(FromContext(ctx).IdempotencyKeys) > 0 {
 		return "", ErrTwoIdentifiers
 	}
-	return "\x01" + id, validateKey("request_id", id)
+	return decide.GeneratedKeyPrefix + id, validateKey("request_id", id)
 }
 
 // validateKey returns an error if the named field has a malformed idempotency key or request ID.

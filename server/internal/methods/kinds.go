@@ -16,12 +16,12 @@ import (
 	"github.com/tkcoord/tkcoord/server/admission"
 )
 
-// IsCharge reports whether a method charges or tests a cost, so that its front end converts the request to a decide.Request.
+// IsCharge reports whether a method charges, tests or undoes a cost, so that its front end converts the request to a decide.Request.
 func IsCharge(method string) bool {
 	switch method {
 	case throttlekitv1.RateLimiter_Check_FullMethodName, throttlekitv1.RateLimiter_CheckMany_FullMethodName,
 		throttlekitv1.RateLimiter_Peek_FullMethodName, throttlekitv1.RateLimiter_Debit_FullMethodName,
-		tkcoordv1.Charges_Charge_FullMethodName, envoyv1.ShouldRateLimit:
+		tkcoordv1.Charges_Charge_FullMethodName, tkcoordv1.Charges_Undo_FullMethodName, envoyv1.ShouldRateLimit:
 		return true
 	}
 	return false

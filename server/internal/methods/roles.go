@@ -83,6 +83,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Keys_CancelReservation_FullMethodName: supportRoles, // The leader checks the policies.
 
 	tkcoordv1.Charges_Charge_FullMethodName: peekRoles, // The guard lets a reader only test.
+	tkcoordv1.Charges_Undo_FullMethodName:   clientRoles,
 	tkcoordv1.Charges_Settle_FullMethodName: clientRoles,
 
 	tkcoordv1.Charges_RenewPermits_FullMethodName: clientRoles,

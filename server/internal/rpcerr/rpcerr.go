@@ -170,5 +170,5 @@ func IsRefusal(ctx context.Context, public error) bool {
 	why := reason.Of(public)
 	isShed := why == reason.Exhausted || why == reason.Overloaded
 	isHeaderRefused := why == reason.SequenceEpoch || why == reason.BatchReused
-	return isShed || isHeaderRefused || errors.Is(ctx.Err(), context.Canceled)
+	return isShed || isHeaderRefused || why == reason.Undone || errors.Is(ctx.Err(), context.Canceled)
 }
