@@ -18,6 +18,9 @@ import (
 // A denial is not an error. An error means that the cluster made no decision. If the error is
 // [ErrUnavailable], Decision.Allowed follows [Config.Fail]. With every other error, including that
 // of ctx, Decision.Allowed is false except in shadow mode; see [Decision.Shadow].
+//
+// If the cluster may have charged a request that is not allowed, the edge undoes it in the background, for up to ten minutes. Fixed
+// windows, fair shares and balances then get their units back. The edge logs an undo that fails.
 func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
 	at := k.edge.now()
 	if k.spend(at, max(n, 1)) {

@@ -10,8 +10,8 @@ import (
 )
 
 // Close shuts the edge down. It stops admitting requests, reports the final totals and the pending
-// tokens of meters, returns unspent credits, and stops all goroutines. It waits for the cluster for
-// at most Config.CloseTimeout. An error describes what could not be reported or returned; no
+// tokens of meters, returns unspent credits, finishes its undos, and stops all goroutines. It waits for the cluster for
+// at most Config.CloseTimeout. An error describes what could not be reported, undone or returned; no
 // process can use such credits until their windows end. An edge that is in the state [ErrReplaced]
 // returns no credits or shares, and reports no error for that. Later calls return the same result.
 //
@@ -56,14 +56,28 @@ func (e *Edge) shutdown(graceful bool) error {
 	if graceful { // The connections must stay open until the ReleaseTicket requests in flight have finished.
 		awaitRemoval(ctx, slices.DeleteFunc(tickets, func(t *ticket) bool { return t.inUse.Load() }))
 	}
-	if e.decider != nil {
-		e.decider.close(ctx, graceful)
-	}
+	errs = append(errs, e.endRequests(ctx, graceful))
 	e.unregisterMetrics()
 	if e.nodes != nil {
 		errs = append(errs, e.nodes.close())
 	}
 	return errors.Join(errs...)
+}
+
+// endRequests fails the requests that wait for the cluster. If graceful is true, it then finishes their undos and all earlier ones, until
+// ctx ends.
+func (e *Edge) endRequests(ctx context.Context, graceful bool) error {
+	if e.decider == nil {
+		return nil
+	}
+	e.decider.close()
+	if !graceful {
+		e.undoer.abandon()
+		return nil
+	}
+	err := e.undoer.close(ctx)
+	e.decider.endSequences(ctx)
+	return err
 }
 
 // finalRounds bounds how often returnAll visits all keys. A second round is needed if a response

@@ -27,14 +27,13 @@ type decider struct {
 	// mu guards the remaining fields, and all batches, items and streams. No goroutine blocks while it
 	// holds mu.
 	mu sync.Mutex
-	// sequence and epochs go into the headers of new batches. They are replaced, never modified.
-	sequence []byte
-	epochs   []uint64
-	// lastNumber is the number of the most recent batch.
+	// sequences has the sequences that new batches may use.
+	sequences []*sequence
+	// lastNumber is the number of the most recent batch. All sequences share it, so that a number identifies a batch.
 	lastNumber uint64
 	// unsent has the batches without a number, oldest first. Only one can have an attempt; see nextUnsent.
 	unsent []*itemBatch
-	// open has the batches that have a number and are not acknowledged, in ascending order.
+	// open has the batches that have a number and may still be sent, in ascending order.
 	open []*itemBatch
 	// stream is the stream for new attempts, or nil.
 	stream *decideStream
@@ -77,9 +76,7 @@ const (
 )
 
 func newDecider(e *Edge, nodes decideNodes) *decider {
-	d := &decider{edge: e, nodes: nodes, timerAt: never}
-	d.startSequence()
-	return d
+	return &decider{edge: e, nodes: nodes, timerAt: never}
 }
 
 // submit queues an item for a caller that then calls wait with the same context.
@@ -186,7 +183,7 @@ func (d *decider) schedule(now clock.Nanos) {
 			next = min(next, d.enforceTimeouts(b, now))
 		}
 	}
-	// A batch that leaves d.open is acknowledged by the next new batch.
+	// A batch that leaves d.open is acknowledged by the next new batch of its sequence, unless it is held.
 	d.open, d.unsent = slices.DeleteFunc(d.open, (*itemBatch).isDone), slices.DeleteFunc(d.unsent, (*itemBatch).isDone)
 	d.setTimer(min(next, d.startAttempts(now)), now)
 }
@@ -291,10 +288,8 @@ func (d *decider) setTimer(at, now clock.Nanos) {
 	})
 }
 
-// close fails all items with ErrClosed, and waits for the goroutines of the streams. If graceful is
-// true, it then makes one attempt, until ctx ends, to remove the cluster's record of the sequence,
-// which otherwise expires. close locks d.mu itself.
-func (d *decider) close(ctx context.Context, graceful bool) {
+// close fails all items with ErrClosed, and waits for the goroutines of the streams. It locks d.mu itself.
+func (d *decider) close() {
 	d.mu.Lock()
 	d.closed = true
 	if d.timer != nil {
@@ -311,13 +306,6 @@ func (d *decider) close(ctx context.Context, graceful bool) {
 			it.finish(nil, ErrClosed)
 		}
 	}
-	req := &tkcoordv1.EndSequenceRequest{SequenceId: d.sequence, Epochs: d.epochs}
 	d.mu.Unlock()
 	d.goroutines.Wait()
-	if graceful && len(req.Epochs) > 0 && !d.edge.unreachable.Load() {
-		ctx, cancel := context.WithTimeout(ctx, d.edge.cfg.AttemptTimeout)
-		defer cancel()
-		req.ClusterId = d.edge.clusterID()
-		_ = d.nodes.endSequence(ctx, req)
-	}
 }

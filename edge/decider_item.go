@@ -9,16 +9,19 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 )
 
-// An item is one strict check of a decider. Its caller sets the first group of fields, which
-// must not change after decider.submit. decider.mu guards the others.
+// An item is one strict check of a decider. Its caller sets the first group of fields, and
+// must not change them after decider.submit. decider.mu guards the others.
 type item struct {
 	charge tkcoordv1.ChargeRequest
 	// streak is shared by the items of one policy.
 	streak *failureStreak
 	// outlivesCaller keeps the item in its batch after a failed wait, until decider.retain.
 	outlivesCaller bool
+	// wantsReceipt is true if the first wait for the item must set receipt.
+	wantsReceipt bool
 	// trace is the caller's encoded span, or nil.
 	trace []byte
 
@@ -33,10 +36,13 @@ type item struct {
 	done   chan struct{}
 	result *tkcoordv1.BatchResult
 	err    error
+	// receipt is set together with the first result or error, if the item may have to be undone. It then belongs to the caller.
+	receipt *receipt
 	// lateResult is a result that arrived while no caller was waiting.
 	lateResult *tkcoordv1.BatchResult
 
-	batch *itemBatch
+	batch    *itemBatch
+	position int
 	// finished is true once the item will not be sent again.
 	finished bool
 	// inFlight is true while the current attempt of its batch has sent the item, and has no result for it.
@@ -103,9 +109,31 @@ func (it *item) isCanceled() bool {
 // wake ends the wait of the item's caller, if there is one.
 func (it *item) wake(result *tkcoordv1.BatchResult, err error) {
 	if it.waiting {
-		it.waiting, it.result, it.err = false, result, err
+		if it.wantsReceipt && it.mayNeedUndo(result) {
+			it.receipt = it.issueReceipt(result)
+		}
+		it.waiting, it.wantsReceipt, it.result, it.err = false, false, result, err
 		it.done <- struct{}{}
 	}
+}
+
+// mayNeedUndo reports whether the item's caller may have to undo it after the given result, which is nil for an error. Even a denial
+// can follow a charge, if a region has lost the root's response and is now cut off.
+func (it *item) mayNeedUndo(result *tkcoordv1.BatchResult) bool {
+	if result.GetResponse().GetDecision().GetAllowed() {
+		return it.charge.Undoable
+	}
+	return it.mayHaveEffect() && it.batch.header != nil
+}
+
+// issueReceipt returns the receipt of an item that was sent, and holds its batch open.
+func (it *item) issueReceipt(result *tkcoordv1.BatchResult) *receipt {
+	b, d := it.batch, result.GetResponse().GetDecision()
+	b.hold()
+	return &receipt{batch: b, Receipt: nodeclient.Receipt{
+		Undo:   &tkcoordv1.UndoRequest{Charge: &it.charge, Batch: b.header, Position: uint32(it.position)},
+		SentAt: b.numberedAt, IsAdmitted: d.GetAllowed() && !d.GetShadow(),
+	}}
 }
 
 // finish gives the item its final result or error.
@@ -140,8 +168,12 @@ type itemBatch struct {
 	capacity int
 	// waitingSince is a lower bound of item.since over the waiting items, or never.
 	waitingSince clock.Nanos
-	// header is nil until the batch is first sent, and is never modified.
-	header *tkcoordv1.BatchHeader
+	// header is nil until the batch is first sent, and is never modified. sequence and numberedAt are set together with it.
+	header     *tkcoordv1.BatchHeader
+	sequence   *sequence
+	numberedAt time.Time
+	// receipts is the number of the receipts in use that name the batch.
+	receipts int
 
 	// stream carries the current attempt, and is nil if there is none.
 	stream *decideStream
@@ -160,6 +192,7 @@ type itemBatch struct {
 
 func (b *itemBatch) add(it *item) {
 	decisions, bytes := it.size()
+	it.position = len(b.items)
 	b.items, b.decisions, b.bytes = append(b.items, it), b.decisions+decisions, b.bytes+bytes
 	it.batch, b.waitingSince = b, min(b.waitingSince, it.since)
 }

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
@@ -188,7 +187,7 @@ func (d *decider) failItem(b *itemBatch, position int, f *failure, now clock.Nan
 	mayBeCounted := it.outlivesCaller && it.maybeExecuted
 	switch {
 	case b.header != nil && isHeaderRefused:
-		d.updateSequence(b.header, f)
+		d.updateSequence(b, f)
 		d.moveItem(b, position, f, now)
 	case f.why == reason.ParentUnreachable && mayBeCounted && !isTooOld:
 		// The root may have counted the check before the partition, and would count a new item again.
@@ -214,39 +213,6 @@ func (b *itemBatch) withdraw(it *item, maybeExecuted bool) {
 		it.inFlight, b.inFlight = false, b.inFlight-1
 		it.maybeExecuted = it.maybeExecuted || maybeExecuted
 	}
-}
-
-// maxEpochs bounds the epochs of a sequence, as the cluster does.
-const maxEpochs = 16
-
-// updateSequence adjusts the headers of new batches after the cluster has refused the header h with f.
-// It does nothing if that has already happened.
-func (d *decider) updateSequence(h *tkcoordv1.BatchHeader, f *failure) {
-	if !bytes.Equal(h.SequenceId, d.sequence) {
-		return
-	}
-	if f.why == reason.BatchReused {
-		d.edge.log.Warn("another process, such as a clone of this machine, uses this edge's sequence of batches: starting a new one")
-		d.startSequence()
-		return
-	}
-	metadata := reason.Info(f.cause).GetMetadata()
-	epoch, epochErr := strconv.ParseUint(metadata[reason.EpochKey], 10, 64)
-	level, levelErr := strconv.ParseUint(metadata[reason.LevelKey], 10, 8)
-	isValid := epochErr == nil && levelErr == nil && level < maxEpochs
-	if !isValid || epochAt(h.Epochs, level) != epochAt(d.epochs, level) {
-		return
-	}
-	epochs := make([]uint64, max(len(d.epochs), int(level)+1))
-	copy(epochs, d.epochs)
-	epochs[level], d.epochs = epoch, epochs
-}
-
-func epochAt(epochs []uint64, level uint64) uint64 {
-	if level >= uint64(len(epochs)) {
-		return 0
-	}
-	return epochs[level]
 }
 
 // maxMoves bounds how often an item moves to a new batch. It needs one move for each cluster on its way

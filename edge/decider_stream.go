@@ -2,24 +2,22 @@ package edge
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"io"
 	"runtime"
-	"slices"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
 )
 
-// decideNodes is the part of a nodePool that a decider uses. Only openDecide and endSequence block.
+// decideNodes is the part of a nodePool that a decider and an undoer use. Only the methods with a context block.
 type decideNodes interface {
 	address() string
 	openDecide(ctx context.Context, address string) (decideClient, error)
 	endSequence(context.Context, *tkcoordv1.EndSequenceRequest) error
+	undo(context.Context, *tkcoordv1.UndoRequest) (*tkcoordv1.UndoResponse, error)
 	recordFailure(address string, err error)
 }
 
@@ -185,25 +183,6 @@ func (d *decider) pinnedDecisions() (n int) {
 		}
 	}
 	return n
-}
-
-// assignNumber gives the unsent batch b its header, and moves it to the open batches. The
-// header acknowledges all earlier batches that are no longer open.
-func (d *decider) assignNumber(b *itemBatch, now clock.Nanos) {
-	d.lastNumber++
-	// The nonce comes from the operating system, so that it differs between clones of a virtual machine.
-	b.header = &tkcoordv1.BatchHeader{SequenceId: d.sequence, Epochs: d.epochs, Number: d.lastNumber, Nonce: systemRandomBits()}
-	for _, earlier := range d.open {
-		b.header.Unacknowledged = append(b.header.Unacknowledged, earlier.header.Number)
-	}
-	d.unsent = slices.DeleteFunc(d.unsent, func(other *itemBatch) bool { return other == b })
-	d.open, d.lastSentAt = append(d.open, b), now
-}
-
-// startSequence makes new batches belong to a sequence that no cluster knows yet.
-func (d *decider) startSequence() {
-	d.sequence, d.epochs = make([]byte, 16), nil
-	_, _ = rand.Read(d.sequence) // never fails
 }
 
 // endAttempt detaches b from its stream.

@@ -51,6 +51,11 @@ func (*funcNodes) address() string                                              
 func (*funcNodes) endSequence(context.Context, *tkcoordv1.EndSequenceRequest) error { return nil }
 func (*funcNodes) recordFailure(string, error)                                      {}
 
+// undo refuses each undo, so that the tests of this package see what the attempts themselves have charged.
+func (*funcNodes) undo(context.Context, *tkcoordv1.UndoRequest) (*tkcoordv1.UndoResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "the test's node cannot undo")
+}
+
 func (n *funcNodes) openDecide(ctx context.Context, _ string) (decideClient, error) {
 	n.streams.Add(1)
 	return &funcStream{nodes: n, ctx: ctx, responses: make(chan funcResponse)}, nil
@@ -310,7 +315,7 @@ func TestClonedEdgeGetsItsOwnDecisions(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		original, l := b.warm()
 		clone := b.edge(func(c *Config) { c.EdgeID = "clone" })
-		clone.decider.sequence, clone.decider.epochs = original.decider.sequence, original.decider.epochs
+		clone.decider.sequences = []*sequence{new(*original.decider.sequences[0])}
 		clone.decider.lastNumber = original.decider.lastNumber
 		for range 5 {
 			b.check(l, "k", 1)

@@ -100,5 +100,6 @@ package edge
 //  5. Features on top of the loop: meter.go, concurrency.go with concurrency_key.go, and semaphore.go.
 //     keys.go, peek.go, wait.go, reserve.go and settle.go need only the connections.
 //  6. The stream of strict checks: decider.go decides when to send a batch of the items in
-//     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
+//     decider_item.go, decider_sequence.go numbers it, decider_stream.go sends it, and
+//     decider_response.go applies the results. undo.go gives back the requests that were not served.
 //  7. Features that only the server and the simulators use: hooks.go and steps.go.

@@ -40,8 +40,10 @@ type Edge struct {
 	grid    clockGrid
 	// keyChanges says when keys were last changed at the cluster.
 	keyChanges keyChangeTimes
-	// nodeClock tells whether the turn of a waiting request has ended.
+	// nodeClock tells whether the turn of a waiting request has ended, and lostTurns counts those that have.
 	nodeClock nodeclient.NodeClock
+	lostTurns nodeclient.LostTurns
+	undoer    *undoer
 	// unreachable becomes true when exchanges have been failing for Config.UnavailableAfter, and
 	// false with the next successful exchange.
 	unreachable atomic.Bool
@@ -217,6 +219,7 @@ func newEdge(cfg Config) *Edge {
 		holder: escrow.Holder{Owner: cfg.ClusterID}, randomBits: systemRandomBits,
 	}
 	e.holder.Incarnation = e.newIncarnation()
+	e.undoer, e.lostTurns.Log = newUndoer(e), e.log
 	e.contact.init()
 	if cfg.exchange != nil {
 		e.exchange, e.noTraffic = withValidation(cfg.exchange), true

@@ -101,13 +101,6 @@ func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o Re
 	}, err
 }
 
-// Refund gives back what a check of key with the cost n has charged, in the windows of that charge. d is the check's decision.
-// Refund does nothing if [Decision.ChargedAt] is zero. It logs and returns the errors of [Keys.RefundWith], so the policy needs
-// applicationRefunds.
-func (l *Limiter) Refund(ctx context.Context, key string, n int64, d Decision) error {
-	return l.WithPlan("").Refund(ctx, key, n, d)
-}
-
 // checkReferenceOf returns an error that matches ErrInvalid if req has a reference that protobuf cannot encode.
 func checkReferenceOf(req any) error {
 	if r, ok := req.(interface{ GetReference() string }); ok && !utf8.ValidString(r.GetReference()) {

@@ -131,8 +131,17 @@ func (m *Meter) decideCheck(ctx context.Context, callersKey, plan string, n int6
 	if err := m.flush(ctx, key); err != nil && !errors.Is(err, ErrNotCounted) {
 		return m.fail(callersKey, plan, n, nil, err)
 	}
-	part := &tkcoordv1.ChargePart{Plan: plan, Cost: n, Crossing: true}
-	call := m.submit(ctx, callersKey, part)
+	m.edge.undoer.beginRequest()
+	defer m.edge.undoer.endRequest()
+	call := m.submit(ctx, callersKey, &tkcoordv1.ChargePart{Plan: plan, Cost: n, Crossing: true})
+	d, err := m.awaitCheck(ctx, callersKey, key, call, at)
+	m.edge.undoer.keepOrUndo(call.receipt, d.Allowed)
+	return d, err
+}
+
+// awaitCheck returns the decision of a check that has been submitted as call. key is the stored form of callersKey.
+func (m *Meter) awaitCheck(ctx context.Context, callersKey, key string, call *item, at clock.Nanos) (Decision, error) {
+	l, plan, n := m.limiter, call.charge.Parts[0].Plan, call.charge.Parts[0].Cost
 	res, err := m.edge.decider.wait(ctx, call)
 	if errors.Is(err, ErrDeadlineTooSoon) && plan == "" {
 		l.recordShortDeadline(key, n)
@@ -141,7 +150,7 @@ func (m *Meter) decideCheck(ctx context.Context, callersKey, plan string, n int6
 		return m.fail(callersKey, plan, n, call, err)
 	}
 	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n, Plan: plan}}}
-	res, err = s.awaitTurn(ctx, &call.charge, res)
+	res, err = s.awaitTurn(ctx, call, res)
 	if err != nil {
 		return l.errorDecision(key, plan, false, err), fmt.Errorf("check under policy %q: %w", abbreviate(l.policy), err)
 	}
@@ -170,7 +179,7 @@ func (m *Meter) validateCost(n int64) error {
 
 // submit completes part with the policy and the key, and submits a call for it.
 func (m *Meter) submit(ctx context.Context, callersKey string, part *tkcoordv1.ChargePart) *item {
-	call := &item{streak: &m.limiter.failures, outlivesCaller: true}
+	call := &item{streak: &m.limiter.failures, outlivesCaller: true, wantsReceipt: !part.Incurred}
 	call.charge.WaitMs = m.edge.defaultWaitMillis()
 	part.Policy = m.limiter.policy
 	part.Key, part.Shortened = sentKey(callersKey)

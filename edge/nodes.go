@@ -192,6 +192,13 @@ func callService[C, Q, R any](
 	return callOnConn(ctx, n, 0, func(conn *grpc.ClientConn) (R, error) { return call(newClient(conn), ctx, req) })
 }
 
+// undo sends one undo to one node.
+func (n *nodePool) undo(ctx context.Context, req *tkcoordv1.UndoRequest) (*tkcoordv1.UndoResponse, error) {
+	return callOnConn(ctx, n, 0, func(conn *grpc.ClientConn) (*tkcoordv1.UndoResponse, error) {
+		return tkcoordv1.NewChargesClient(conn).Undo(ctx, req)
+	})
+}
+
 // maxPollsPerConn is half the number of concurrent calls that a node accepts on one connection.
 const maxPollsPerConn = 2048
 

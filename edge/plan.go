@@ -51,19 +51,6 @@ func (p PlanLimiter) Peek(ctx context.Context, key string) (Decision, error) {
 	return p.limiter.peek(ctx, key, p.plan)
 }
 
-// Refund is like [Limiter.Refund].
-func (p PlanLimiter) Refund(ctx context.Context, key string, n int64, d Decision) error {
-	if d.ChargedAt.IsZero() {
-		return nil
-	}
-	charge := RefundOptions{ChargedAt: d.ChargedAt}
-	_, err := p.limiter.edge.Keys().WithPlan(p.plan).RefundWith(ctx, p.limiter.policy, key, max(1, n), charge)
-	if err != nil {
-		p.limiter.edge.cfg.Logger.Warn("cannot refund a request", "policy", p.limiter.policy, "err", err)
-	}
-	return err
-}
-
 // A PlanMeter is a [Meter] whose checks name one of the policy's plans; see [PlanLimiter]. Get one from
 // [Meter.WithPlan].
 type PlanMeter struct {

@@ -79,9 +79,8 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 // The cluster makes every reservation, which takes one round trip; an edge makes none from its leases.
 // ReserveAll retries for up to Config.UnavailableAfter, and reserves once however often it retries.
 // It returns the errors of [Key.Check], and [ErrExhausted] if the caller has too many open
-// reservations. If ctx ends first, the edge releases the reservation when the cluster's response
-// arrives. If no response arrives, the cluster may have made a reservation, which it charges when
-// the TTL ends.
+// reservations. If the cluster may have made a reservation for a request that is not allowed, the edge undoes it
+// together with its final parts, as in [Key.Check].
 //
 // A request that only [FailOpen] or Config.Shadow allows has no reservation. Its ID is empty, it has no
 // permits, and neither its estimate nor its real cost is charged. The same holds for each part that its policy allows only because it
@@ -151,17 +150,16 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOp
 	for i := range s {
 		req.Parts[i].Estimate = !s[i].Final
 	}
-	res, err := e.sendWaiting(ctx, s, req, nil)
+	e.undoer.beginRequest()
+	defer e.undoer.endRequest()
+	res, receipt, err := e.sendWaiting(ctx, s, req, nil)
+	defer s.handInReceipt(e, receipt)
 	decisions := res.PartDecisions()
 	if err == nil && len(decisions) != len(s) {
 		err = fmt.Errorf("the node decided %d of %d parts: %w", len(decisions), len(s), ErrUnsupported)
 	}
 	if err == nil && res.PermitTtlMs > 0 {
 		err = r.keepPermits(ctx, res, s.permitTTL(), sentAt)
-		if err != nil {
-			// Give the estimates back. If this call fails, they are charged when the reservation expires.
-			go func() { _, _ = e.Settle(ctx, res.ReservationId, req.FinalCosts()...) }()
-		}
 	}
 	if err != nil {
 		for i := range s {
@@ -170,6 +168,10 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOp
 		}
 		// The cluster's error is about the whole request, so it is reported once.
 		s[s.binding()].err = fmt.Errorf("reserve %q under policy %q: %w", abbreviate(s[0].Key), abbreviate(s[0].Limiter.policy), err)
+		if id := res.GetReservationId(); id != "" && s[s.binding()].Allowed {
+			// The work runs without its reservation, which nobody will settle. If this call fails, the estimates are charged.
+			go func() { _, _ = e.Settle(context.WithoutCancel(ctx), id, req.FinalCosts()...) }()
+		}
 		return
 	}
 	for i := range s {

@@ -60,9 +60,7 @@ type StackDecision struct {
 // A part whose policy is in shadow mode never denies the request. It is charged if the request is admitted
 // and the part is within its limit.
 //
-// A request that is not admitted may still be charged if the cluster's response is lost, or if ctx
-// ends just before its turn in a leaky bucket. That never causes too many requests to be
-// admitted.
+// If a request is not admitted although the cluster may have charged it, the edge undoes it, as in [Key.Check].
 func CheckAll(ctx context.Context, parts ...Part) (StackDecision, error) {
 	s, err := newStack(make(stack, 0, 4), parts)
 	if err != nil {
@@ -104,6 +102,8 @@ type charge struct {
 	decidedAt clock.Nanos
 	// waits is true if the request waits for its turn. It then neither fails open nor earns a lease.
 	waits bool
+	// undoable is not nil for the only part of an undoable check, and gets its receipt. Such a check uses no lease.
+	undoable *UndoableCheck
 }
 
 // isDenied reports whether the part keeps the other parts from being charged. Config.Shadow does not change that,
@@ -205,7 +205,7 @@ func (s stack) setAsideCredits(at clock.Nanos) (all bool) {
 	all = true
 	for i := range s {
 		c := &s[i]
-		if c.key != nil && c.Plan == "" {
+		if c.key != nil && c.Plan == "" && c.undoable == nil {
 			if l := c.key.lease.Load(); l != nil {
 				if _, ok := l.SetAside(at, escrow.Credits(c.Cost)); ok {
 					c.lease = l

@@ -25,15 +25,31 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 		s.applyResult(nil, fmt.Errorf("an edge without connections makes no strict checks: %w", ErrRefused), 0)
 		return
 	}
-	call, sentAt := new(item), e.now()
-	call.charge.Parts = s.toProto()
+	e.undoer.beginRequest()
+	defer e.undoer.endRequest()
+	call, sentAt := &item{wantsReceipt: true}, e.now()
+	call.charge.Parts, call.charge.Undoable = s.toProto(), s[0].undoable != nil
 	call.charge.WaitMs, call.streak = e.defaultWaitMillis(), &s[0].Limiter.failures
 	e.decider.submit(ctx, call)
 	res, err := e.decider.wait(ctx, call)
 	if err == nil {
-		res, err = s.awaitTurn(ctx, &call.charge, res)
+		res, err = s.awaitTurn(ctx, call, res)
 	}
 	s.applyResult(res, err, sentAt)
+	s.handInReceipt(e, call.receipt)
+}
+
+// handInReceipt undoes the request, which has its decisions, unless it is admitted. r may be nil.
+func (s stack) handInReceipt(e *Edge, r *receipt) {
+	if r == nil {
+		return
+	}
+	c := &s[s.binding()]
+	if c.undoable != nil && c.Allowed && c.err == nil {
+		c.undoable.receipt.Store(r)
+	} else {
+		e.undoer.keepOrUndo(r, c.Allowed)
+	}
 }
 
 // toProto returns the parts of the stack as those of a charge.
@@ -141,7 +157,7 @@ func (s stack) countDecisions(sentAt clock.Nanos, cache bool) {
 // mayEarnLeases reports whether an admission of the request counts towards the leases of its keys. A lease for one part is useless
 // if another part needs the cluster anyway.
 func (s stack) mayEarnLeases() bool {
-	if s[0].Limiter.edge.cfg.NoLeases || s[0].waits {
+	if s[0].Limiter.edge.cfg.NoLeases || s[0].waits || s[0].undoable != nil {
 		return false
 	}
 	for i := range s {

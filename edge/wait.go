@@ -20,8 +20,7 @@ import (
 // The request waits in a queue at the cluster, together with those of all other processes and APIs, and
 // is charged only at its turn. Requests are served in order of arrival. Wait never spends leased credits, so
 // each call takes at least one round trip. If the edge learns of a turn too late, for example after a failover,
-// that turn is lost and the request waits again. That is a second charge, so it does not happen under a
-// balance, or under a policy with the setting "then", "billingPeriods" or "journal".
+// it gives that turn back to fixed windows and balances, and the request waits again. The other strategies keep the lost turn.
 //
 // Wait fails:
 //
@@ -32,8 +31,7 @@ import (
 //   - with the errors of [Key.Check]. Wait outlasts a failover. After a longer outage it returns
 //     [ErrUnavailable] whatever [Config.Fail] is, because failing open would release all callers at once.
 //
-// A call that fails charges nothing, unless it ends within about 50 ms of its turn. In shadow mode, Wait
-// does not wait for the limit.
+// A call that fails just at its turn is undone, as in [Key.Check]. In shadow mode, Wait does not wait for the limit.
 func (l *Limiter) Wait(ctx context.Context, key string, n int64) error {
 	return WaitAll(ctx, Part{Limiter: l, Key: key, Cost: n})
 }
@@ -71,23 +69,28 @@ func (s stack) waitAtCluster(ctx context.Context, e *Edge) {
 	s.markWaiting()
 	if s.lookUpKeys(e) {
 		req := &tkcoordv1.ChargeRequest{Parts: s.toProto(), WaitMs: waitMillis(ctx, maxDuration)}
-		res, err := e.sendWaiting(ctx, s, req, nil)
+		e.undoer.beginRequest()
+		defer e.undoer.endRequest()
+		res, receipt, err := e.sendWaiting(ctx, s, req, nil)
 		s.applyResult(&tkcoordv1.BatchResult{Response: res, NoCache: true}, err, start)
+		s.handInReceipt(e, receipt)
 	}
 	if e.onDecision != nil {
 		e.emit(s.event(OpCheck), start, e.now())
 	}
 }
 
-// awaitTurn takes res, the result of the strict check req. If a leaky bucket has queued the request, awaitTurn waits for its
-// final result.
-func (s stack) awaitTurn(ctx context.Context, req *tkcoordv1.ChargeRequest, res *tkcoordv1.BatchResult) (*tkcoordv1.BatchResult, error) {
+// awaitTurn takes res, the result of the strict check call. If a leaky bucket has queued the request, awaitTurn waits for its
+// final result, and replaces call.receipt.
+func (s stack) awaitTurn(ctx context.Context, call *item, res *tkcoordv1.BatchResult) (_ *tkcoordv1.BatchResult, err error) {
 	if !res.GetResponse().GetWait().GetQueued() {
 		return res, nil
 	}
+	e, final := s[0].Limiter.edge, &tkcoordv1.BatchResult{NoCache: true}
+	e.undoer.keepOrUndo(call.receipt, true) // The batch has stored a denial.
 	s.markWaiting()
-	final, err := s[0].Limiter.edge.sendWaiting(ctx, s, req, res.Response)
-	return &tkcoordv1.BatchResult{Response: final, NoCache: true}, err
+	final.Response, call.receipt, err = e.sendWaiting(ctx, s, &call.charge, res.Response)
+	return final, err
 }
 
 func (s stack) markWaiting() {
@@ -116,57 +119,41 @@ func waitMillis(ctx context.Context, most time.Duration) *int64 {
 	return new(max(1, min(most, maxDuration).Milliseconds()))
 }
 
-// sendWaiting returns the final response to req, the request for s, or fails as soon as ctx ends. first is nil, or the
-// response to a strict check that has queued req. A reservation that is made although ctx has ended is given back.
+// sendWaiting returns the final response to req, the request for s, or fails as soon as ctx ends or the edge is closed. first is nil, or
+// the response to a strict check that has queued req. The receipt may be nil, and may come together with an error.
 func (e *Edge) sendWaiting(
 	ctx context.Context, s stack, req *tkcoordv1.ChargeRequest, first *tkcoordv1.ChargeResponse,
-) (*tkcoordv1.ChargeResponse, error) {
+) (res *tkcoordv1.ChargeResponse, _ *receipt, err error) {
 	if err := cmp.Or(ctx.Err(), e.knownError()); err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	type result struct {
-		res *tkcoordv1.ChargeResponse
-		err error
+	whileOpen, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(e.undoer.closing, cancel)()
+	client := e.newWaitingClient(s)
+	if first == nil {
+		res, err = client.Charge(whileOpen, req)
+	} else {
+		res, err = client.Resume(whileOpen, req, first)
 	}
-	client, done := e.newWaitingClient(ctx, s, req), make(chan result)
-	go func() { // The goroutine ends at most two calls after ctx.
-		var got result
-		if first == nil {
-			got.res, got.err = client.Charge(ctx, req)
-		} else {
-			got.res, got.err = client.Resume(ctx, req, first)
-		}
-		select {
-		case done <- got:
-		case <-ctx.Done():
-			if id := got.res.GetReservationId(); id != "" {
-				client.Release(id)
-			}
-		}
-	}()
-	select {
-	case got := <-done:
-		if client.HasQueued {
-			s.markWaiting()
-		}
-		return got.res, got.err
-	case <-ctx.Done():
-		return nil, ctx.Err()
+	if client.HasQueued {
+		s.markWaiting()
 	}
+	if err != nil && whileOpen.Err() != nil {
+		err = cmp.Or(ctx.Err(), ErrClosed)
+	}
+	return res, receiptOf(client.Receipt), err
 }
 
-// newWaitingClient returns the client for req, the request for s. It does not keep s.
-func (e *Edge) newWaitingClient(ctx context.Context, s stack, req *tkcoordv1.ChargeRequest) *nodeclient.WaitingClient {
+// newWaitingClient returns the client for the request of s. It does not keep s.
+func (e *Edge) newWaitingClient(s stack) *nodeclient.WaitingClient {
 	parts := make([]Part, len(s))
 	for i := range s {
 		parts[i] = s[i].Part
 	}
 	return &nodeclient.WaitingClient{
-		Clock: &e.nodeClock,
+		Clock: &e.nodeClock, Losses: &e.lostTurns,
 		Call: func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
-			if req.Reservation != nil { // Only the response has the ID that can release a reservation.
-				ctx = context.WithoutCancel(ctx)
-			}
 			return callCharges(ctx, e, attempt)
 		},
 		Poll: func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
@@ -183,7 +170,7 @@ func (e *Edge) newWaitingClient(ctx context.Context, s stack, req *tkcoordv1.Cha
 			}
 			return res, nil
 		},
-		Release: func(id string) { _, _ = e.Settle(ctx, id, req.FinalCosts()...) }, // After a failure, the reservation expires.
+		Undo: func(ctx context.Context, r *nodeclient.Receipt) { _, _ = e.undoer.undoNow(ctx, receiptOf(r)) }, // It logs its errors.
 	}
 }
 

@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -304,8 +305,9 @@ func TestFrontEndsDescribeFallback(t *testing.T) {
 		if err != nil || !d.Fallback || d.Window != time.Hour {
 			t.Errorf("the SDK got %+v, %v", d, err)
 		}
-		if err := limiter.Refund(t.Context(), "sdk", 1, d); err != nil {
-			t.Errorf("the SDK has asked the root to refund what a fallback has charged: %v", err)
+		check, _ := limiter.CheckUndoable(t.Context(), "sdk", 1)
+		if _, err := check.Undo(t.Context()); !check.Fallback || !errors.Is(err, edge.ErrUnsupported) {
+			t.Errorf("the undo of what a fallback has admitted with %+v got %v", check.Decision, err)
 		}
 
 		get, err := http.NewRequestWithContext(t.Context(), http.MethodGet, eu.Nodes[0].APIURL()+"/v1/auth/api/key=proxy", nil)

@@ -47,7 +47,7 @@ type Options struct {
 	// that the client can choose.
 	Plan func(ctx context.Context, method string) string
 	// RefundIf reports whether a call that has ended with the given code gets its cost back; see
-	// [edge.Limiter.Refund]. A panic counts as INTERNAL. A call that its client has canceled, or whose
+	// [edge.Limiter.CheckUndoable]. A panic counts as INTERNAL. A call that its client has canceled, or whose
 	// deadline has passed, is never refunded. The error of a refund is passed to OnError. RefundIf may be
 	// nil, and only [New] supports it.
 	RefundIf func(codes.Code) bool
@@ -160,12 +160,17 @@ func (i *Interceptor) run(ctx context.Context, method string, setHeader func(met
 	if key == "" {
 		return i.o.applyDecision(ctx, method, setHeader, edge.Decision{}, middleware.ErrEmptyKey)
 	}
-	d, err := limiter.Check(ctx, key, cost)
-	if refusal := i.o.applyDecision(ctx, method, setHeader, d, err); refusal != nil {
-		return refusal
-	}
-	if i.o.RefundIf == nil || err != nil {
+	if i.o.RefundIf == nil {
+		d, err := limiter.Check(ctx, key, cost)
+		if refusal := i.o.applyDecision(ctx, method, setHeader, d, err); refusal != nil {
+			return refusal
+		}
 		return handler()
+	}
+	check, err := limiter.(middleware.UndoableLimiter).CheckUndoable(ctx, key, cost)
+	defer check.Keep()
+	if refusal := i.o.applyDecision(ctx, method, setHeader, check.Decision, err); refusal != nil {
+		return refusal
 	}
 	code := codes.Internal
 	defer func() {
@@ -173,7 +178,7 @@ func (i *Interceptor) run(ctx context.Context, method string, setHeader func(met
 		if ctx.Err() != nil || !i.o.RefundIf(code) {
 			return
 		}
-		err := limiter.(middleware.Refunder).Refund(context.WithoutCancel(ctx), key, cost, d)
+		_, err := check.Undo(context.WithoutCancel(ctx))
 		if err != nil && i.o.OnError != nil {
 			i.o.OnError(ctx, method, err)
 		}

@@ -43,7 +43,7 @@ type Options struct {
 	// that the client can choose.
 	Plan func(*http.Request) string
 	// RefundIf reports whether a request whose response has the given status gets its cost back; see
-	// [edge.Limiter.Refund]. If the handler has sent no status, a panic counts as 500, and a deadline that
+	// [edge.Limiter.CheckUndoable]. If the handler has sent no status, a panic counts as 500, and a deadline that
 	// has passed as 503. A hijacked connection counts as 101. A request whose client has disconnected is
 	// never refunded. The error of a refund is passed to OnError. RefundIf may be nil, and only [New]
 	// supports it.
@@ -132,22 +132,23 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 				o.applyDecision(w, r, edge.Decision{}, middleware.ErrEmptyKey)
 				return
 			}
-			d, err := limiter.Check(r.Context(), key, cost)
-			if !o.applyDecision(w, r, d, err) {
+			if o.RefundIf == nil {
+				if d, err := limiter.Check(r.Context(), key, cost); o.applyDecision(w, r, d, err) {
+					next.ServeHTTP(w, r)
+				}
 				return
 			}
-			if o.RefundIf == nil || err != nil {
-				next.ServeHTTP(w, r)
-				return
+			check, err := limiter.(middleware.UndoableLimiter).CheckUndoable(r.Context(), key, cost)
+			defer check.Keep()
+			if o.applyDecision(w, r, check.Decision, err) {
+				o.serveAndRefund(w, r, next, check)
 			}
-			refund := func(ctx context.Context) error { return limiter.(middleware.Refunder).Refund(ctx, key, cost, d) }
-			o.serveAndRefund(w, r, next, refund)
 		})
 	}, nil
 }
 
-// serveAndRefund passes a request to next, and calls refund if RefundIf selects the response.
-func (o *Options) serveAndRefund(w http.ResponseWriter, r *http.Request, next http.Handler, refund func(context.Context) error) {
+// serveAndRefund passes a request to next, and undoes its check if RefundIf selects the response.
+func (o *Options) serveAndRefund(w http.ResponseWriter, r *http.Request, next http.Handler, check *edge.UndoableCheck) {
 	sent, unsent := 0, http.StatusInternalServerError
 	defer func() {
 		// A client could otherwise get work for free, by disconnecting just before its end.
@@ -155,7 +156,7 @@ func (o *Options) serveAndRefund(w http.ResponseWriter, r *http.Request, next ht
 		if hasDisconnected || !o.RefundIf(cmp.Or(sent, unsent)) {
 			return
 		}
-		if err := refund(context.WithoutCancel(r.Context())); err != nil && o.OnError != nil {
+		if _, err := check.Undo(context.WithoutCancel(r.Context())); err != nil && o.OnError != nil {
 			o.OnError(r, err)
 		}
 	}()

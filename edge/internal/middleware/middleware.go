@@ -20,9 +20,9 @@ type PlanLimiter interface {
 	WithPlan(plan string) edge.PlanLimiter
 }
 
-// A Refunder is a limiter that supports the option RefundIf.
-type Refunder interface {
-	Refund(ctx context.Context, key string, n int64, d edge.Decision) error
+// An UndoableLimiter is a limiter that supports the option RefundIf.
+type UndoableLimiter interface {
+	CheckUndoable(ctx context.Context, key string, n int64) (*edge.UndoableCheck, error)
 }
 
 var (
@@ -63,8 +63,8 @@ func CheckLimiter(limiter any, usesPlans, usesRefunds bool) error {
 	if _, hasPlans := limiter.(PlanLimiter); usesPlans && !hasPlans {
 		return fmt.Errorf("Plan: a %T has no method WithPlan", limiter)
 	}
-	if _, hasRefunds := limiter.(Refunder); usesRefunds && !hasRefunds {
-		return fmt.Errorf("RefundIf: a %T has no method Refund", limiter)
+	if _, canUndo := limiter.(UndoableLimiter); usesRefunds && !canUndo {
+		return fmt.Errorf("RefundIf: a %T has no method CheckUndoable", limiter)
 	}
 	return nil
 }

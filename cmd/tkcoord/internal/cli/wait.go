@@ -2,6 +2,8 @@ package cli
 
 import (
 	"context"
+	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -29,14 +31,14 @@ func parseWaitFlag(cmd *cobra.Command) (waitMs *int64, _ error) {
 	return waitMs, err
 }
 
-// releaseTimeout bounds the call that gives back an unused reservation.
-const releaseTimeout = time.Second
+// undoTimeout bounds the call that gives back a request whose work will not run.
+const undoTimeout = time.Second
 
 // charge has the cluster decide a request, and waits for its turn if it may. Retries are charged only once. A
 // request that the cluster could not decide is an error.
 func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
 	client := nodeclient.WaitingClient{
-		Clock: new(nodeclient.NodeClock),
+		Clock: new(nodeclient.NodeClock), Losses: &nodeclient.LostTurns{Log: slog.New(slog.DiscardHandler)}, Undo: c.undo,
 		Call: func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
 			return callCharges(ctx, c, attempt)
 		},
@@ -46,16 +48,12 @@ func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkc
 					return attempt(ctx, tkcoordv1.NewChargesClient(conn))
 				})
 		},
-		Release: func(id string) {
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
-			defer cancel()
-			// After a failure, the reservation expires.
-			_, _ = callCharges(ctx, c, func(ctx context.Context, charges tkcoordv1.ChargesClient) (*tkcoordv1.SettleResponse, error) {
-				return charges.Settle(ctx, &tkcoordv1.SettleRequest{Id: id, Costs: req.FinalCosts()})
-			})
-		},
 	}
 	res, err := client.Charge(ctx, req)
+	isIncurred := slices.ContainsFunc(req.Parts, (*tkcoordv1.ChargePart).GetIncurred)
+	if client.Receipt != nil && !res.GetDecision().GetAllowed() && req.Mode == tkcoordv1.ChargeMode_CHARGE_MODE_UNSPECIFIED && !isIncurred {
+		c.undo(ctx, client.Receipt)
+	}
 	switch {
 	case err == nil:
 		return res, checkDecided(wire.DecisionFromProto(res.Decision))
@@ -63,4 +61,13 @@ func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkc
 		return nil, errInterrupted
 	}
 	return nil, err
+}
+
+// undo tries to give back a request, even if ctx has ended. After a failure, the request may stay charged, as its own error says.
+func (c *client) undo(ctx context.Context, r *nodeclient.Receipt) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
+	defer cancel()
+	_, _ = callCharges(ctx, c, func(ctx context.Context, charges tkcoordv1.ChargesClient) (*tkcoordv1.UndoResponse, error) {
+		return charges.Undo(ctx, r.Undo)
+	})
 }
