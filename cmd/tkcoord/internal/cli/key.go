@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -232,8 +233,10 @@ func newKeyTopUpCommand(a *cli) *cobra.Command {
 the window, except under a prepaid balance. A strategy without fixed windows,
 such as gcra, has no top-ups.
 
-With --reference, a repeat has no effect for at least 35 days, and the top-up
-can be listed and revoked. The same reference with another amount is an error.`,
+Every top-up has a reference, by which it can be listed and revoked. Without
+--reference, the command generates and prints one, so each run adds units. A
+repeat with the same reference has no effect for at least 35 days. The same
+reference with another amount is an error.`,
 		Example: `  tkcoord key topup api ann 3
   tkcoord key topup api ann 500 --reference payment-1`,
 	}
@@ -243,16 +246,19 @@ can be listed and revoked. The same reference with another amount is an error.`,
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
 		req := &tkcoordv1.TopUpKeyRequest{
 			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(),
-			Reference: reference, Window: window,
+			Reference: cmp.Or(reference, "cli-"+rand.Text()), Window: window,
 		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.TopUpKey)
+		if errors.Is(err, errUnknownOutcome) {
+			return hint(err, "run the command again with --reference %s, so that the top-up counts once", req.Reference)
+		}
 		if err != nil {
 			return err
 		}
 		if home := res.Status.GetHome(); home.GetLacksChange() {
 			s.warnOfPendingHomes(home.Region)
 		}
-		return s.showAdjustment("added", res)
+		return s.showTopUp(req.Reference, res)
 	})
 }
 
@@ -312,12 +318,29 @@ func (a *cli) withAmount(cmd *cobra.Command, run func(s *keySession, key, plan s
 	})
 }
 
-// showAdjustment prints the result of a top-up, a revocation, a reset or a refund.
+// showAdjustment prints the result of a revocation, a reset or a refund.
 func (s *keySession) showAdjustment(verb string, res jsonv1.AdjustmentResponse) error {
 	report := jsonv1.KeyAdjustedOf(res)
 	if s.opts.output == formatJSON {
 		return writeJSON(s.stdout, report)
 	}
+	return s.showChange(summarizeAdjustment(verb, &report), report.Status)
+}
+
+// showTopUp prints the result of a top-up, and the reference that revokes it.
+func (s *keySession) showTopUp(reference string, res *tkcoordv1.TopUpKeyResponse) error {
+	report := jsonv1.KeyAdjustedOf(res)
+	if s.opts.output == formatJSON {
+		return writeJSON(s.stdout, struct {
+			Reference string `json:"reference"`
+			jsonv1.KeyAdjusted
+		}{reference, report})
+	}
+	return s.showChange(summarizeAdjustment("added", &report)+" (reference "+reference+")", report.Status)
+}
+
+// summarizeAdjustment describes a change of a count in one line.
+func summarizeAdjustment(verb string, report *jsonv1.KeyAdjusted) string {
 	summary := verb + " " + pluralize(report.Amount, "unit")
 	if report.ToBalance > 0 {
 		summary += fmt.Sprintf(", %d of them to the balance", report.ToBalance)
@@ -333,7 +356,7 @@ func (s *keySession) showAdjustment(verb string, res jsonv1.AdjustmentResponse) 
 	if report.Revoked {
 		summary += ", and was revoked"
 	}
-	return s.showChange(summary, report.Status)
+	return summary
 }
 
 // warnOfPendingHomes warns that a change does not apply in the named regions yet.

@@ -1,7 +1,10 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -12,6 +15,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
@@ -300,6 +306,40 @@ func TestCommandsOfSubscription(t *testing.T) {
 	run("", "key list api --previous", `\nann .* 7\n`)
 	run("", "key unset api ann --only period", "changed 1 record")
 	run("", strings.Replace(second, "api", "credits", 1), "billingPeriods: true")
+}
+
+// Each top-up without --reference gets a reference of its own, which revokes it.
+func TestTopUpGeneratesReference(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, "policies: {credits: {limit: 0, period: never}}")
+	run := commandRunner(t, c.members[0].addresses().GRPC)
+	printed := run("", "key topup credits ann 5", `^added 5 units \(reference cli-\w+\)\n`)
+	var second struct{ Reference string }
+	if err := json.Unmarshal([]byte(run("", "key topup credits ann 7 -o json", `"remaining": ?12\b`)), &second); err != nil {
+		t.Fatal(err)
+	}
+	run("", "key revoke credits ann --reference "+regexp.MustCompile(`cli-\w+`).FindString(printed), "took back 5 units")
+	run("", "key topup credits ann 7 --reference "+second.Reference, `^no change: .*remaining +7\n`)
+}
+
+// A new run would generate another reference, and so could add the units twice.
+func TestTopUpWithUnknownOutcomeNamesReference(t *testing.T) {
+	t.Parallel()
+	references := make(chan string, 1)
+	c := startCluster(t, 1, grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		var req tkcoordv1.TopUpKeyRequest
+		err := stream.RecvMsg(&req)
+		select {
+		case references <- req.Reference:
+		default: // The call is a retry.
+		}
+		return cmp.Or(err, errors.New("the response was lost"))
+	}))
+	r := c.on("key", "topup", "credits", "ann", "5")
+	if len(references) == 0 {
+		t.Fatalf("the node has received no top-up: %+v", r)
+	}
+	wantSays(t, r, exitFailed, "run the command again with --reference "+<-references)
 }
 
 func TestCommandsOfAllowanceAndBalance(t *testing.T) {

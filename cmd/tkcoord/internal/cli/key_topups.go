@@ -75,7 +75,7 @@ func newKeyTopUpsCommand(a *cli) *cobra.Command {
 	var reference string
 	cmd := &cobra.Command{
 		Use:   "topups POLICY [KEY]",
-		Short: "List the top-ups that have a reference",
+		Short: "List the top-ups that the cluster remembers",
 		Long: `List the top-ups whose references the cluster remembers, sorted by key and
 reference. A top-up is active until its window has ended or it is revoked.
 The list includes the top-ups of other policies that share the counter.`,
