@@ -40,14 +40,16 @@ type TopUpOptions struct {
 	Window string
 }
 
-// RefundOptions are the options of [Keys.RefundWith].
+// RefundOptions are the options of [Keys.Refund]. Exactly one of ChargedAt and Now must be set.
 type RefundOptions struct {
 	// Reference is like [TopUpOptions.Reference], but may be empty. Refunds and top-ups do not share their references.
 	Reference string
 	// ChargedAt is the [Decision.ChargedAt] of the charge under this policy. The refund then goes into the windows that contain this
-	// time, and corrects a period that has ended since. The zero time selects the current windows. A time after the current window, or
-	// more than a minute ahead, fails with [ErrInvalid].
+	// time, and corrects a period that has ended since. A time after the current window, or more than a minute ahead, fails with
+	// [ErrInvalid]. So does the zero time without Now, because a decision has that time if it has charged nothing.
 	ChargedAt time.Time
+	// Now selects the current windows, for a refund that belongs to no particular charge.
+	Now bool
 }
 
 // TopUp gives a key n more units in its current window, once for each reference; see [TopUpOptions.Reference]. n must be at least 1.
@@ -59,9 +61,6 @@ func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64, reference
 
 // TopUpWith is like [Keys.TopUp], with options.
 func (k *Keys) TopUpWith(ctx context.Context, policy, key string, n int64, o TopUpOptions) (Adjustment, error) {
-	if o.Reference == "" {
-		return Adjustment{}, fmt.Errorf("a top-up needs a reference, such as the ID of its payment: %w", ErrInvalid)
-	}
 	req := &tkcoordv1.TopUpKeyRequest{
 		Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text(), Reference: o.Reference, Window: validName(o.Window),
 	}
@@ -81,17 +80,10 @@ func (k *Keys) RevokeTopUp(ctx context.Context, policy, key, reference string) (
 	return Adjustment{Amount: res.GetAmount(), Repeated: res.GetRepeated(), WindowEnded: res.GetWindowEnded()}, err
 }
 
-// Refund gives n units back to a key in its current window, but no more than the key has used. It returns the number of units
-// that it has given back. n must be at least 1. To refund one charge, use [Keys.RefundWith] and name the charge's time.
-func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, error) {
-	a, err := k.RefundWith(ctx, policy, key, n, RefundOptions{})
-	return a.Amount, err
-}
-
-// RefundWith is like [Keys.Refund], with options.
-func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o RefundOptions) (Adjustment, error) {
+// Refund gives n units back to a key, but no more than the key has used in the windows that o selects. n must be at least 1.
+func (k *Keys) Refund(ctx context.Context, policy, key string, n int64, o RefundOptions) (Adjustment, error) {
 	req := &tkcoordv1.RefundKeyRequest{Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text(), Reference: o.Reference}
-	req.ChargedAtMs = unixMillis(o.ChargedAt)
+	req.ChargedAtMs, req.Now = unixMillis(o.ChargedAt), o.Now
 	req.Key, req.Shortened = k.sentKey(key)
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
 	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
@@ -109,7 +101,7 @@ func checkReferenceOf(req any) error {
 	return nil
 }
 
-// A TopUp describes a top-up that has a reference. Its times are on the cluster clock.
+// A TopUp describes a top-up whose reference the cluster remembers. Its times are on the cluster clock.
 type TopUp struct {
 	// Key is shortened if it is long; see [Keys.WithStoredNames].
 	Key string

@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"crypto/rand"
 	"errors"
 	"strings"
 	"testing"
@@ -28,7 +29,7 @@ domains:
 
 func (t *keysAPITest) topUpCredits(key string, amount int64) {
 	t.Helper()
-	t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: key, Amount: amount}))
+	t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: key, Amount: amount, Reference: rand.Text()}))
 }
 
 func TestBalanceInTheSDK(t *testing.T) {
@@ -197,7 +198,7 @@ func TestChangeOfABalanceEndsCachedDenials(t *testing.T) {
 			t.must(images.Check(ctx, key, 10))
 			for _, change := range []func(){
 				func() { t.topUpCredits(key, 5) },
-				func() { t.must(shop.Keys().Refund(ctx, "tokens", key, 5)) },
+				func() { t.must(shop.Keys().Refund(ctx, "tokens", key, 5, edge.RefundOptions{Now: true})) },
 			} {
 				time.Sleep(2 * time.Second)
 				images.Allow(ctx, key, 5)
@@ -227,7 +228,7 @@ func TestLateCorrectionsReachTheBalance(t *testing.T) {
 			t.Errorf("the explanation is %q", text)
 		}
 		t.must(t.cluster.Leader().Server().Node().Propose(ctx, fsm.Step{To: clock.Millis(charged.ResetAt.UnixMilli())}))
-		a, err := e.Keys().RefundWith(ctx, "tokens", "ann", 10, edge.RefundOptions{ChargedAt: charged.ChargedAt})
+		a, err := e.Keys().Refund(ctx, "tokens", "ann", 10, edge.RefundOptions{ChargedAt: charged.ChargedAt})
 		if err != nil || a.ToBalance != 10 {
 			t.Errorf("got %+v, %v; want 10 units to the balance", a, err)
 		}
@@ -250,7 +251,9 @@ func TestLocalAllowanceNeedsALocalBalance(t *testing.T) {
 		}
 		eu.ApplyPolicies("policies: {videos: {limit: 5, period: day, then: coins}, coins: {limit: 0, period: never}}")
 		local := newKeysAPITest(t, eu)
-		local.must(local.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "coins", Key: "ann", Amount: 3}))
+		local.must(local.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{
+			Policy: "coins", Key: "ann", Amount: 3, Reference: rand.Text(),
+		}))
 		local.wantAdmitted("videos", "ann", 8)
 	})
 }

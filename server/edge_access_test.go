@@ -215,6 +215,9 @@ func TestEdgeServesOnlyApplications(t *testing.T) {
 		}
 		client.expect("/console/key?policy=small&key=k", "", `^404 `)
 		client.expect("/v1/keys/reset", checkBody("small", "k"), `^403 .*REFUND_NOT_ALLOWED`)
+		const refund = `{"policy": "small", "key": "k", "amount": 1`
+		client.expect("/v1/keys/refund", refund+`}`, `^422 .*want the time in the charge's decision`)
+		client.expect("/v1/keys/refund", refund+`, "charged_at_ms": "now"}`, `^403 .*REFUND_NOT_ALLOWED`)
 		client.expect("/v1/key?policy=small&key=k", "", `^200 `)
 		err := client.process.EnvoyConn().Invoke(t.Context(), "/throttlekit.v1.RateLimiter/Check", new(envoyv1.Entry), new(envoyv1.Entry))
 		if status.Code(err) != codes.Unimplemented {

@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"log/slog"
 	"os"
@@ -245,7 +246,8 @@ func TestOnlyItsDomainSettlesAReservation(t *testing.T) {
 
 func TestEnvoyReservationsDrawOnABalance(t *testing.T) {
 	runReservingEnvoy(t, func(e reservingEnvoy) {
-		if _, err := e.keys.TopUpKey(e.t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 500}); err != nil {
+		topUp := &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 500, Reference: rand.Text()}
+		if _, err := e.keys.TopUpKey(e.t.Context(), topUp); err != nil {
 			e.t.Fatal(err)
 		}
 		first, second := e.first("paid=ann+300"), e.first("paid=ann+300")

@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"io"
 	"net"
@@ -259,7 +260,8 @@ func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 		})
 		keys := tkcoordv1.NewKeysClient(conn)
 		calls.Go(func() {
-			if _, err := keys.TopUpKey(ctx, &tkcoordv1.TopUpKeyRequest{Policy: "daily", Key: "paid", Amount: 500}); err != nil {
+			topUp := &tkcoordv1.TopUpKeyRequest{Policy: "daily", Key: "paid", Amount: 500, Reference: rand.Text()}
+			if _, err := keys.TopUpKey(ctx, topUp); err != nil {
 				t.Error(err)
 			}
 		})
@@ -331,7 +333,9 @@ func TestOnlyAdjustmentsWaitLongForClock(t *testing.T) {
 		time.Sleep(25 * time.Hour)
 		conns := []*grpc.ClientConn{c.Nodes[0].Conn(), c.Nodes[1].Conn()}
 		topUp := func(conn *grpc.ClientConn) error {
-			_, err := tkcoordv1.NewKeysClient(conn).TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "daily", Key: "k", Amount: 5})
+			_, err := tkcoordv1.NewKeysClient(conn).TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{
+				Policy: "daily", Key: "k", Amount: 5, Reference: rand.Text(),
+			})
 			return err
 		}
 		var admitted atomic.Int32

@@ -113,7 +113,7 @@ func (b *bookkeeper) sendCall(policy, key string, amount int64) (gained int64) {
 		})
 	case 2:
 		b.retry(func() error {
-			refund, err := keys.RefundWith(ctx, policy, key, amount, edge.RefundOptions{Reference: reference})
+			refund, err := keys.Refund(ctx, policy, key, amount, edge.RefundOptions{Reference: reference, Now: true})
 			gained = refund.Amount
 			return err
 		})

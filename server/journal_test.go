@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"crypto/rand"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -54,7 +55,9 @@ func TestJournalNamesCallers(t *testing.T) {
 	synctest.Test(t, func(outer *testing.T) {
 		c := testcluster.NewCluster(outer, journalPolicies, testcluster.WithNodes(3), testcluster.WithJournal(), withSupportTokens(outer))
 		t := newKeysAPITest(outer, c)
-		t.must(t.keys.TopUpKey(t.asSupport("helpdesk"), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 100}))
+		t.must(t.keys.TopUpKey(t.asSupport("helpdesk"), &tkcoordv1.TopUpKeyRequest{
+			Policy: "credits", Key: "ann", Amount: 100, Reference: rand.Text(),
+		}))
 		t.must(t.limiter.Check(t.asSupport("shop"), &throttlekitv1.CheckRequest{Policy: "credits", Key: "ann"}))
 		r, err := c.NewEdge().Limiter("credits").Reserve(t.asSupport("web"), "ann", 30, edge.ReserveOptions{})
 		t.must(r, err)
@@ -142,7 +145,9 @@ func TestGapIsAConditionUnlessOtherNodesCoverIt(t *testing.T) {
 					streams[name].isFull.Store(isFull)
 				}
 				for range 5 {
-					keys.must(keys.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 1}))
+					keys.must(keys.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{
+						Policy: "credits", Key: "ann", Amount: 1, Reference: rand.Text(),
+					}))
 					time.Sleep(2 * time.Second)
 				}
 			}

@@ -143,7 +143,7 @@ func TestKeysAPIThroughFailures(t *testing.T) {
 		t.wantAdmitted("api", "ann", 10)
 		t.must(t.set(limitChange("ann", 15)))
 		t.wantAdmitted("api", "ann", 5)
-		topUp := &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 3, IdempotencyKey: "invoice-1"}
+		topUp := &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 3, IdempotencyKey: "invoice-1", Reference: "pay"}
 		t.must(t.keys.TopUpKey(t.Context(), topUp))
 		block := &tkcoordv1.SetKeysRequest{
 			Policy: "api", Changes: []*tkcoordv1.KeyChange{{Key: "eve", BlockForMs: 30_000}}, IdempotencyKey: "b",
@@ -179,12 +179,12 @@ func TestKeysAPIThroughFailures(t *testing.T) {
 		if s.Allowed || s.Record.GetBlockedUntilMs() != blockedUntil || !strings.Contains(s.Explanation, "blocked") {
 			t.Errorf("got %v, want a block until %d", s, blockedUntil)
 		}
-		res, err := t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "ann", Amount: 2})
+		res, err := t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "ann", Amount: 2, Now: true})
 		if res.GetAmount() != 2 {
 			t.Fatalf("the refund got %v, %v", res, err)
 		}
 		t.wantAdmitted("api", "ann", 2)
-		t.wantAudited("key set api ann limit=15", "key topup api ann amount=3", "key block api eve blocked=30s")
+		t.wantAudited("key set api ann limit=15", `key topup api ann amount=3 reference="pay"`, "key block api eve blocked=30s")
 	})
 }
 
@@ -236,12 +236,20 @@ func testBadKeyRequests(t *keysAPITest) {
 		}
 	}
 	for _, amount := range []int64{0, -3, math.MaxInt64} {
-		_, err := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "a", Amount: amount})
+		_, err := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "a", Amount: amount, Reference: "pay"})
 		want(err, codes.InvalidArgument, fmt.Sprint("amount: got ", amount))
-		_, err = t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "a", Amount: amount})
+		_, err = t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "a", Amount: amount, Now: true})
 		want(err, codes.InvalidArgument, fmt.Sprint("amount: got ", amount))
 	}
-	_, err := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "login", Key: "a", Amount: 1})
+	_, err := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "a", Amount: 1})
+	want(err, codes.InvalidArgument, "reference: got none, want a unique name")
+	_, err = t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "a", Amount: 1})
+	want(err, codes.InvalidArgument, `want the time in the charge's decision, or "now"`)
+	_, err = t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{
+		Policy: "api", Key: "a", Amount: 1, ChargedAtMs: time.Now().UnixMilli(), Now: true,
+	})
+	want(err, codes.InvalidArgument, "want only one of them")
+	_, err = t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "login", Key: "a", Amount: 1, Reference: "pay"})
 	want(err, codes.Unimplemented, "login")
 	_, err = t.keys.GetKey(t.Context(), &tkcoordv1.GetKeyRequest{Policy: "api", Key: "a", Plan: "gold"})
 	want(err, codes.InvalidArgument, "pro")
@@ -364,7 +372,7 @@ func testKeysOfTheSDK(t *keysAPITest) {
 	then(keys.Set(ctx, "api", name, edge.KeyRecord{Limit: 15}), "api", 5)
 	then(keys.TopUp(ctx, "api", name, 3, "pay-1"), "api", 3)
 	t.must(nil, keys.Block(ctx, "api", name, 0))
-	refunded, err := keys.Refund(ctx, "api", name, 99)
+	refunded, err := keys.Refund(ctx, "api", name, 99, edge.RefundOptions{Now: true})
 	then(err, "api", 0)
 	then(keys.Unblock(ctx, "api", name), "api", 18)
 
@@ -374,8 +382,8 @@ func testKeysOfTheSDK(t *keysAPITest) {
 	t.cluster.Leader().Kill()
 	t.must(nil, billing.TopUp(ctx, "api", name, 1, "pay-2"))
 	s, err := billing.Get(ctx, "api", name)
-	if err != nil || refunded != 18 || s.Remaining != 1 || s.Record.Limit != 15 || s.Source != "record" {
-		t.Errorf("got %+v, %v after a refund of %d", s, err, refunded)
+	if err != nil || refunded.Amount != 18 || s.Remaining != 1 || s.Record.Limit != 15 || s.Source != "record" {
+		t.Errorf("got %+v, %v after a refund of %d", s, err, refunded.Amount)
 	}
 	t.must(billing.Apply(ctx, "api",
 		edge.KeyChange{Key: name, Unset: true}, edge.KeyChange{Key: "b", Record: edge.KeyRecord{Plan: "pro"}}))
@@ -458,7 +466,7 @@ policies:
 			} {
 				ctx, key := t.asSupport(tt.caller), fmt.Sprint(tt.caller, i)
 				t.wantAdmitted(tt.policy, key, 3)
-				_, refundErr := t.keys.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: tt.policy, Key: key, Amount: 1})
+				_, refundErr := t.keys.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: tt.policy, Key: key, Amount: 1, Now: true})
 				t.wantAdmitted(tt.policy, key, tt.afterRefund)
 				_, resetErr := t.keys.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: tt.policy, Key: key})
 				t.wantAdmitted(tt.policy, key, tt.afterReset)

@@ -29,7 +29,7 @@ func TestKeysAPIInARegion(t *testing.T) {
 			t.wantAdmitted("login", "ann", 3)
 		}
 		_, setErr := t.set(limitChange("ann", 15))
-		_, topUpErr := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 1})
+		_, topUpErr := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 1, Reference: "pay"})
 		_, listErr := t.keys.ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "api"})
 		for _, err := range []error{setErr, topUpErr, listErr} {
 			if reason.Of(err) != reason.Region || !strings.Contains(err.Error(), "198.18.1.1:7700") {
@@ -37,10 +37,10 @@ func TestKeysAPIInARegion(t *testing.T) {
 			}
 		}
 		t.cluster.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 1, period: 1h}\n")
-		t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "own", Key: "ann", Amount: 1}))
+		t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "own", Key: "ann", Amount: 1, Reference: "pay"}))
 		t.wantAdmitted("own", "ann", 2)
 		root.wantAudited("eu key reset login ann", "eu/helpdesk key reset login ann")
-		t.wantAudited("key topup own ann amount=1")
+		t.wantAudited(`key topup own ann amount=1 reference="pay"`)
 	})
 }
 

@@ -93,7 +93,7 @@ func TestTopUpAndRefundWithLease(t *testing.T) {
 		if admitted != 10 {
 			t.Errorf("the edge has admitted %d requests, want 10", admitted)
 		}
-		wantAdjustment(t, edge.Adjustment{Amount: 1})(keys.RefundWith(ctx, "api", "ann", 1, edge.RefundOptions{ChargedAt: d.ChargedAt}))
+		wantAdjustment(t, edge.Adjustment{Amount: 1})(keys.Refund(ctx, "api", "ann", 1, edge.RefundOptions{ChargedAt: d.ChargedAt}))
 	})
 }
 
@@ -113,15 +113,19 @@ func TestTopUpAndRefundWithHome(t *testing.T) {
 		eu.Partition()
 		wantAdjustment(t, edge.Adjustment{Amount: 9000, Repeated: true})(keys.TopUpWith(ctx, "plain", "k", 9000, payment))
 		yesterday := edge.RefundOptions{ChargedAt: d.ChargedAt.Add(-24 * time.Hour)}
-		wantAdjustment(t, edge.Adjustment{WindowEnded: true})(keys.RefundWith(ctx, "plain", "k", 1, yesterday))
+		wantAdjustment(t, edge.Adjustment{WindowEnded: true})(keys.Refund(ctx, "plain", "k", 1, yesterday))
 		if _, err := keys.RevokeTopUp(ctx, "plain", "k", "pay-1"); reason.Of(err) != reason.HomeUnreachable {
 			t.Errorf("a revocation without the home: %v", err)
 		}
 		eu.Heal()
 		time.Sleep(15 * time.Second)
 		wantAdjustment(t, edge.Adjustment{Amount: 9000})(keys.RevokeTopUp(ctx, "plain", "k", "pay-1"))
+		// The zero time is that of a decision that has charged nothing.
+		if _, err := atHome.Keys().Refund(ctx, "plain", "k", 1, edge.RefundOptions{}); !errors.Is(err, edge.ErrInvalid) {
+			t.Errorf("a refund with the zero time: got %v, want %v", err, edge.ErrInvalid)
+		}
 		today := edge.RefundOptions{ChargedAt: d.ChargedAt}
-		wantAdjustment(t, edge.Adjustment{Amount: 1})(atHome.Keys().RefundWith(ctx, "plain", "k", 1, today))
+		wantAdjustment(t, edge.Adjustment{Amount: 1})(atHome.Keys().Refund(ctx, "plain", "k", 1, today))
 		if got := admitAt(t, eu.Nodes[0], "plain", 10); got != 3 {
 			t.Errorf("%d more requests are admitted, want 3", got)
 		}

@@ -102,7 +102,9 @@ func TestRootBelievesNoClaimOfARegion(t *testing.T) {
 		r.wantAdmitted("shop-login", "k", 3)
 		slot, err := r.limiter.Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "jobs"})
 		r.must(slot, err)
-		refund, ofEnvoy := &tkcoordv1.RefundKeyRequest{Policy: "shop", Key: "k", Amount: 5}, []*tkcoordv1.PartLimits{{Requested: 1000}}
+		refund, ofEnvoy := &tkcoordv1.RefundKeyRequest{
+			Policy: "shop", Key: "k", Amount: 5, Now: true,
+		}, []*tkcoordv1.PartLimits{{Requested: 1000}}
 		reset := &tkcoordv1.ResetKeyRequest{Policy: "shop", Key: "k"}
 		for i, tt := range []struct {
 			call *tkcoordv1.Call
@@ -124,7 +126,9 @@ func TestRootBelievesNoClaimOfARegion(t *testing.T) {
 				&throttlekitv1.ReleaseRequest{LeaseId: slot.LeaseId}, reason.Forbidden,
 			},
 			{&tkcoordv1.Call{Operation: opSetKeys}, &tkcoordv1.SetKeysRequest{Policy: "shop"}, reason.Region},
-			{&tkcoordv1.Call{Operation: opTopUp}, &tkcoordv1.TopUpKeyRequest{Policy: "shop", Key: "k", Amount: 5}, reason.Region},
+			{&tkcoordv1.Call{Operation: opTopUp}, &tkcoordv1.TopUpKeyRequest{
+				Policy: "shop", Key: "k", Amount: 5, Reference: "pay",
+			}, reason.Region},
 			{&tkcoordv1.Call{Operation: opRevoke}, &tkcoordv1.RevokeTopUpRequest{Policy: "shop", Key: "k", Reference: "r"}, reason.Region},
 			{&tkcoordv1.Call{Operation: opCancel}, &tkcoordv1.CancelReservationRequest{}, reason.Region},
 			{&tkcoordv1.Call{Operation: opSignOut}, &tkcoordv1.SignOutRequest{Caller: "ann"}, reason.Region},
@@ -251,8 +255,8 @@ func TestStaffOfNestedRegions(t *testing.T) {
 			ctx, key := paris.asSupport("helpdesk"), fmt.Sprint("k", i)
 			paris.wantAdmitted("shop", key, 100)
 			_, ofApplication := paris.keys.ResetKey(paris.asSupport("shop"), &tkcoordv1.ResetKeyRequest{Policy: "shop", Key: key})
-			_, refundErr := paris.keys.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: "shop", Key: key, Amount: 1})
-			_, topUpErr := paris.keys.TopUpKey(ctx, &tkcoordv1.TopUpKeyRequest{Policy: "shop", Key: key, Amount: 2})
+			_, refundErr := paris.keys.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: "shop", Key: key, Amount: 1, Now: true})
+			_, topUpErr := paris.keys.TopUpKey(ctx, &tkcoordv1.TopUpKeyRequest{Policy: "shop", Key: key, Amount: 2, Reference: "pay"})
 			_, setErr := paris.keys.SetKeys(ctx, &tkcoordv1.SetKeysRequest{
 				Policy: "shop", Changes: []*tkcoordv1.KeyChange{{Key: key, Record: &tkcoordv1.KeyRecord{Limit: new(int64(104))}}},
 			})
@@ -260,7 +264,9 @@ func TestStaffOfNestedRegions(t *testing.T) {
 			want, more := []string{reason.RefundNotAllowed, reason.RefundNotAllowed, reason.Region, reason.Region}, 0
 			if tt.euMay && tt.parisMay {
 				want, more = []string{reason.RefundNotAllowed, "", "", ""}, 7
-				for _, change := range []string{"refund shop k3 amount=1", "topup shop k3 amount=2", "set shop k3 limit=104"} {
+				for _, change := range []string{
+					"refund shop k3 amount=1", `topup shop k3 amount=2 reference="pay"`, "set shop k3 limit=104",
+				} {
 					audited = append(audited, "eu/paris/helpdesk key "+change)
 				}
 			}
@@ -273,6 +279,26 @@ func TestStaffOfNestedRegions(t *testing.T) {
 	})
 }
 
+// The root does not rely on a region to have checked the time of a refund and the reference of a top-up.
+func TestRootChecksAdjustmentsOfARegion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := testcluster.NewCluster(t, regionAccessPolicies, testcluster.WithNodes(3))
+		r := newRogueRegion(t, root)
+		setAccess(t, root, "eu", new(true))
+		r.wantAdmitted("shop", "k", 100)
+		for operation, req := range map[uint32]proto.Message{
+			opRefund: &tkcoordv1.RefundKeyRequest{Policy: "shop", Key: "k", Amount: 1},
+			opTopUp:  &tkcoordv1.TopUpKeyRequest{Policy: "shop", Key: "k", Amount: 1},
+		} {
+			if got := r.forward(&tkcoordv1.Call{Operation: operation}, req); got != reason.Invalid {
+				t.Errorf("%T: got the reason %q, want %s", req, got, reason.Invalid)
+			}
+		}
+		r.wantAdmitted("shop", "k", 0)
+	})
+}
+
 // The resets that a region makes for each login displace no record of its staff.
 func TestLoginsInARegionDisplaceNoRecords(t *testing.T) {
 	t.Parallel()
@@ -280,13 +306,13 @@ func TestLoginsInARegionDisplaceNoRecords(t *testing.T) {
 		root := testcluster.NewCluster(t, regionAccessPolicies, testcluster.WithNodes(3))
 		r := newRogueRegion(t, root)
 		setAccess(t, root, "eu", new(true))
-		r.forward(&tkcoordv1.Call{Operation: opTopUp}, &tkcoordv1.TopUpKeyRequest{Policy: "shop", Key: "k", Amount: 1})
+		r.forward(&tkcoordv1.Call{Operation: opTopUp}, &tkcoordv1.TopUpKeyRequest{Policy: "shop", Key: "k", Amount: 1, Reference: "pay"})
 		node, long := root.Leader().Server().Node(), strings.Repeat("x", fsm.MaxNoteLen)
 		note := fsm.AuditNote{Who: long, From: long, Node: long, On: long, Before: long, After: long, Message: long, What: "login"}
 		reset := &fsm.AdjustKey{Policy: "shop-login", Key: "k", Kind: fsm.Reset, ByApplication: true}
 		for range 1500 { // Their records exceed the default bound of 4 MiB.
 			r.must(node.Propose(t.Context(), fsm.OnBehalfOf(fsm.RegionOwner("eu"), &fsm.Audited{Command: reset, Note: note})))
 		}
-		r.wantAudited("eu key topup shop k amount=1")
+		r.wantAudited(`eu key topup shop k amount=1 reference="pay"`)
 	})
 }

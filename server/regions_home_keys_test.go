@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"crypto/rand"
 	"errors"
 	"slices"
 	"strings"
@@ -96,7 +97,7 @@ func TestChangeOfKeyWaitsForHome(t *testing.T) {
 				wantAtHome("SetKeys")
 			}
 			toppedUp += 7
-			res, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "plain", Key: "k", Amount: 7})
+			res, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "plain", Key: "k", Amount: 7, Reference: rand.Text()})
 			if err != nil || res.Status.Used != used || res.Status.Home.GetRegion() != "eu" || res.Status.Home.LacksChange {
 				t.Errorf("TopUpKey at %s: %v, %v, want %d used", n.Name, res, err, used)
 			}
@@ -115,11 +116,11 @@ func TestChangeOfKeyWithoutHome(t *testing.T) {
 			t.Errorf("SetKeys: %v, %v", res, err)
 		}
 		start := time.Now()
-		res, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "plain", Key: "k", Amount: 1})
+		res, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "plain", Key: "k", Amount: 1, Reference: rand.Text()})
 		if took := time.Since(start); !res.GetStatus().GetHome().GetLacksChange() || took > 100*time.Millisecond {
 			t.Errorf("TopUpKey: %v, %v after %v, want no second wait", res, err, took)
 		}
-		_, refundErr := sdk.Refund(t.Context(), "plain", "k", 1)
+		_, refundErr := sdk.Refund(t.Context(), "plain", "k", 1, edge.RefundOptions{Now: true})
 		for _, err := range []error{refundErr, sdk.Reset(t.Context(), "plain", "k")} {
 			if !errors.Is(err, edge.ErrRefused) || reason.Of(err) != reason.HomeUnreachable {
 				t.Errorf("a refund or a reset: %v", err)

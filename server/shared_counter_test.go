@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"context"
+	"crypto/rand"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -62,11 +63,11 @@ func TestSharedCounterNeedsEveryPermission(t *testing.T) {
 				return err
 			},
 			"refund": func(ctx context.Context, name, key string) error {
-				_, err := k.keys.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: "a-" + name, Key: key, Amount: 1})
+				_, err := k.keys.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: "a-" + name, Key: key, Amount: 1, Now: true})
 				return err
 			},
 			"topup": func(ctx context.Context, name, key string) error {
-				_, err := k.keys.TopUpKey(ctx, &tkcoordv1.TopUpKeyRequest{Policy: "a-" + name, Key: key, Amount: 1})
+				_, err := k.keys.TopUpKey(ctx, &tkcoordv1.TopUpKeyRequest{Policy: "a-" + name, Key: key, Amount: 1, Reference: rand.Text()})
 				return err
 			},
 			"envoy": func(ctx context.Context, name, key string) error {

@@ -2821,8 +2821,8 @@ type TopUpKeyRequest struct {
 	// True if key is the shortened form of a long key, as lists and reports show it.
 	Shortened bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	// The caller's name for the top-up, such as the ID of a payment, in up to 255 bytes without control
-	// characters. For at least 35 days, another top-up of the key with this reference has no effect, or
-	// fails with the reason REFERENCE_REUSED if its amount or window differs.
+	// characters. It is required. For at least 35 days, another top-up of the key with this reference has
+	// no effect, or fails with the reason REFERENCE_REUSED if its amount or window differs.
 	Reference string `protobuf:"bytes,7,opt,name=reference,proto3" json:"reference,omitempty"`
 	// The name of the further window to top up, or empty for the policy's own limit.
 	Window        string `protobuf:"bytes,8,opt,name=window,proto3" json:"window,omitempty"`
@@ -3232,7 +3232,7 @@ func (x *ListTopUpsResponse) GetNextPageToken() string {
 	return ""
 }
 
-// TopUp describes a top-up that has a reference.
+// TopUp describes a top-up whose reference the cluster remembers.
 type TopUp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, such as a customer's ID.
@@ -3436,12 +3436,16 @@ type RefundKeyRequest struct {
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
 	Shortened bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
-	// As in TopUpKeyRequest. Refunds and top-ups do not share their references.
+	// As in TopUpKeyRequest, but optional. Refunds and top-ups do not share their references.
 	Reference string `protobuf:"bytes,7,opt,name=reference,proto3" json:"reference,omitempty"`
 	// The time of the charge in Unix ms, as in its decision under this policy. The refund then goes into
-	// the windows that contain this time, and corrects a period that has ended since. With 0, it goes
-	// into the current windows. A time after the current window, or more than a minute ahead, is refused.
-	ChargedAtMs   int64 `protobuf:"varint,8,opt,name=charged_at_ms,json=chargedAtMs,proto3" json:"charged_at_ms,omitempty"`
+	// the windows that contain this time, and corrects a period that has ended since. A time after the
+	// current window, or more than a minute ahead, is refused. So is 0 without now, because a decision has
+	// that time if it has charged nothing.
+	ChargedAtMs int64 `protobuf:"varint,8,opt,name=charged_at_ms,json=chargedAtMs,proto3" json:"charged_at_ms,omitempty"`
+	// True to refund into the current windows, for a refund that belongs to no particular charge. A
+	// request must set exactly one of charged_at_ms and now.
+	Now           bool `protobuf:"varint,9,opt,name=now,proto3" json:"now,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3530,6 +3534,13 @@ func (x *RefundKeyRequest) GetChargedAtMs() int64 {
 		return x.ChargedAtMs
 	}
 	return 0
+}
+
+func (x *RefundKeyRequest) GetNow() bool {
+	if x != nil {
+		return x.Now
+	}
+	return false
 }
 
 type TopUpKeyResponse struct {
@@ -4206,7 +4217,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04plan\x18\x03 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x04 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
-	"\tshortened\x18\x05 \x01(\bR\tshortened\"\xf1\x01\n" +
+	"\tshortened\x18\x05 \x01(\bR\tshortened\"\x83\x02\n" +
 	"\x10RefundKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -4215,7 +4226,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
 	"\tshortened\x18\x06 \x01(\bR\tshortened\x12\x1c\n" +
 	"\treference\x18\a \x01(\tR\treference\x12\"\n" +
-	"\rcharged_at_ms\x18\b \x01(\x03R\vchargedAtMs\"\xab\x01\n" +
+	"\rcharged_at_ms\x18\b \x01(\x03R\vchargedAtMs\x12\x10\n" +
+	"\x03now\x18\t \x01(\bR\x03now\"\xab\x01\n" +
 	"\x10TopUpKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +

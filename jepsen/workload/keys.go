@@ -110,7 +110,7 @@ func (o *KeyOperator) send(c *history.KeyChange, idempotencyKey string) (int64, 
 	switch c.Action {
 	case history.TopUp:
 		res, err := node.TopUpKey(ctx, &tkcoordv1.TopUpKeyRequest{
-			Policy: c.Policy, Key: c.Key, Amount: c.Amount, IdempotencyKey: idempotencyKey,
+			Policy: c.Policy, Key: c.Key, Amount: c.Amount, IdempotencyKey: idempotencyKey, Reference: idempotencyKey,
 		})
 		return res.GetAmount(), err
 	case history.Reset:
@@ -118,7 +118,7 @@ func (o *KeyOperator) send(c *history.KeyChange, idempotencyKey string) (int64, 
 		return res.GetAmount(), err
 	case history.Refund:
 		res, err := node.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{
-			Policy: c.Policy, Key: c.Key, Amount: c.Amount, IdempotencyKey: idempotencyKey,
+			Policy: c.Policy, Key: c.Key, Amount: c.Amount, IdempotencyKey: idempotencyKey, Now: true,
 		})
 		return res.GetAmount(), err
 	case history.SetLimit:

@@ -1,6 +1,7 @@
 package backup_test
 
 import (
+	"crypto/rand"
 	"os"
 	"path/filepath"
 	"sync/atomic"
@@ -89,7 +90,7 @@ func (b *backupTest) topUp(n int) {
 	b.Helper()
 	keys := tkcoordv1.NewKeysClient(b.cluster.Leader().Conn())
 	for range n {
-		_, err := keys.TopUpKey(b.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 1})
+		_, err := keys.TopUpKey(b.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 1, Reference: rand.Text()})
 		b.check(err)
 		time.Sleep(100 * time.Millisecond)
 	}

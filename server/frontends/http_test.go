@@ -269,6 +269,8 @@ func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey stri
 	}
 	if x.chargedAt != 0 {
 		body["charged_at_ms"] = x.chargedAt
+	} else if x.action == refundAction {
+		body["charged_at_ms"] = "now"
 	}
 	var res struct {
 		adjustment

@@ -294,8 +294,8 @@ func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, e
 	case resetAction:
 		return fields{}, keys.Reset(ctx, name, x.key)
 	case refundAction:
-		options := edge.RefundOptions{Reference: x.reference, ChargedAt: time.UnixMilli(x.chargedAt)}
-		return adjustmentFields(keys.RefundWith(ctx, name, x.key, x.amount, options))
+		options := edge.RefundOptions{Reference: x.reference, ChargedAt: time.UnixMilli(x.chargedAt), Now: x.chargedAt == 0}
+		return adjustmentFields(keys.Refund(ctx, name, x.key, x.amount, options))
 	}
 	return nil, fmt.Errorf("unknown action %q", x.action)
 }

@@ -150,7 +150,8 @@ func TestChangeOfAnAddressWarns(t *testing.T) {
 	run(t, func(c client) {
 		const subject, prefix = `{"policy": "api", "key": "2001:db8::5"`, "2001:db8::/64"
 		for _, change := range [][2]string{
-			{"reset"}, {"refund", `, "amount": 1`}, {"topup", `, "amount": 1, "reference": "r"`}, {"revoke", `, "reference": "r"`},
+			{"reset"}, {"refund", `, "amount": 1, "charged_at_ms": "now"`},
+			{"topup", `, "amount": 1, "reference": "r"`}, {"revoke", `, "reference": "r"`},
 			{"set", `, "limit": 5`}, {"block"},
 		} {
 			if r := c.post("/v1/keys/"+change[0], subject+change[1]+"}").want(200); !strings.Contains(r.text, prefix) {

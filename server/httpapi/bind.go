@@ -49,11 +49,15 @@ func fieldsOf(t reflect.Type) []boundField {
 // schema of target's type. bind then fails only for:
 //   - a name that is not in snake_case, which the validation has matched with a field of another spelling;
 //   - a null that must not stand for an absent field, which the validation lets pass;
+//   - an invalid chargeTime, whose schema accepts any value;
 //   - a number that JSON Schema counts as an integer although it is not written as one, because it may have been rounded.
 func bind(target reflect.Value, value any) *Violation {
 	if target.Kind() == reflect.Pointer {
 		target.Set(reflect.New(target.Type().Elem()))
 		target = target.Elem()
+	}
+	if target.Type() == reflect.TypeFor[chargeTime]() {
+		return target.Addr().Interface().(*chargeTime).bind(value)
 	}
 	switch value := value.(type) {
 	case map[string]any:

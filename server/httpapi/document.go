@@ -31,6 +31,7 @@ func (s *Server) newDocument() *huma.OpenAPI {
 			schema.Properties["reason"] = &huma.Schema{Ref: "#/components/schemas/Reason", Description: reason.Description}
 		}
 	}
+	describeServiceRules(schemas)
 	schemas["Reason"] = newReasonSchema()
 	// Requests have this type too, and must not have unknown fields, so responses get a copy of it.
 	schemas["StoredWindowException"] = new(*schemas["WindowException"])
@@ -48,6 +49,19 @@ func (s *Server) newDocument() *huma.OpenAPI {
 		}
 	}
 	return doc
+}
+
+// describeServiceRules adds the rules that package service checks to the schemas of the document. The schemas that validate
+// requests lack these rules, so that the caller gets the service's error, which says what to send.
+func describeServiceRules(schemas map[string]*huma.Schema) {
+	topUp, refund := schemas["TopUpRequest"], schemas["RefundRequest"]
+	topUp.Required = append(topUp.Required, "reference")
+	topUp.Properties["reference"].MinLength = new(1)
+	refund.Required = append(refund.Required, "charged_at_ms")
+	refund.Properties["charged_at_ms"].OneOf = []*huma.Schema{
+		{Type: huma.TypeInteger, Format: "int64", Minimum: new(1.0)},
+		{Type: huma.TypeString, Enum: []any{chargedNow}},
+	}
 }
 
 func newReasonSchema() *huma.Schema {

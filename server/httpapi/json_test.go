@@ -20,6 +20,7 @@ func FuzzDecodeBody(f *testing.F) {
 		`{"policy": "p", "key": "k", "ttl_ms": 1000, "also": [{"policy": "q", "key": "k", "cost": 9007199254740991, "final": true}]}`,
 		`{"policy": "p", "changes": [{"key": "k", "weight": 2.5, "period_end_ms": 31, "blocked": false, "note": ""}]}`,
 		`{"policy": "p", "key": "k", "limit": 5, "expires_at_ms": 0}`, `{"policy": "p", "key": "k", "amount": 1e2}`,
+		`{"policy": "p", "key": "k", "amount": 1, "charged_at_ms": 900000000000}`,
 		`{"costs": [0, 1]}`, `{"cost": 0}`, `{"costs": [null]}`, `{"id": "x"}`, `{"policy": "p", "key": "k", "also": [null]}`, `null`, `[]`,
 		`{"policy": "p", "key": "k", "key": "j"}`, `{"policy": "p", "Key": "k"}`, `{"policy": "", "key": "k"}`, `{"policy": "p", "key": 1}`,
 		`{"policy": "p", "key": "\ud800\u0041"}`, "{\"policy\": \"p\", \"key\": \"\xff\"}", "{\"policy\": \"p\", \"key\": \"\t\"}",
@@ -62,6 +63,16 @@ func FuzzDecodeBody(f *testing.F) {
 			}
 		}
 	})
+}
+
+// UnmarshalJSON lets FuzzDecodeBody compare chargeTime.bind with encoding/json.
+func (t *chargeTime) UnmarshalJSON(data []byte) error {
+	var text string
+	if json.Unmarshal(data, &text) == nil && text == "now" {
+		t.isNow = true
+		return nil
+	}
+	return json.Unmarshal(data, &t.ms)
 }
 
 // scanAndCompare reports whether scan accepts data. If it does, the general decoder must accept data with the same result.
@@ -135,6 +146,8 @@ func valueWithAllFields(registry huma.Registry, s *huma.Schema) any {
 		return 0
 	case s.Minimum != nil:
 		return max(1, *s.Minimum)
+	case s.Type == "": // Only a chargeTime has no type.
+		return chargedNow
 	case s.Type == huma.TypeArray:
 		return []any{valueWithAllFields(registry, s.Items)}
 	case s.Type != huma.TypeObject:

@@ -2,9 +2,11 @@ package httpapi
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"net/http"
 	"net/url"
+	"reflect"
 
 	"github.com/danielgtaylor/huma/v2"
 
@@ -124,18 +126,42 @@ type AmountRequest struct {
 	Amount int64 `json:"amount" minimum:"1" maximum:"9007199254740991" example:"3" doc:"The number of units."`
 }
 
-// A TopUpRequest gives one key more units.
+// A TopUpRequest gives one key more units. The service requires Reference; see describeServiceRules.
 type TopUpRequest struct {
 	AmountRequest
-	Reference string `json:"reference" minLength:"1" example:"payment-1" doc:"A payment's ID, up to 255 bytes. A repeat has no effect."`
+	Reference string `json:"reference,omitempty" example:"payment-1" doc:"A payment's ID, up to 255 bytes. A repeat has no effect."`
 	Window    string `json:"window,omitempty" minLength:"1" doc:"The further window to top up instead of the policy's own limit."`
 }
 
-// A RefundRequest gives units back to one key.
+// A RefundRequest gives units back to one key. The service requires ChargedAt; see describeServiceRules.
 type RefundRequest struct {
 	AmountRequest
-	Reference   string `json:"reference,omitempty" minLength:"1" doc:"Up to 255 bytes, such as a job's ID. A repeat has no effect."`
-	ChargedAtMs int64  `json:"charged_at_ms,omitempty" minimum:"0" doc:"From the charge's decision. It selects the windows to refund."`
+	Reference string     `json:"reference,omitempty" minLength:"1" doc:"Up to 255 bytes, such as a job's ID. A repeat has no effect."`
+	ChargedAt chargeTime `json:"charged_at_ms,omitempty" doc:"The time in the charge's decision, or now for the current windows."`
+}
+
+// A chargeTime is the time of a refunded charge. In JSON it is a Unix time in ms, or the string chargedNow.
+type chargeTime struct {
+	ms    int64
+	isNow bool
+}
+
+const chargedNow = "now"
+
+// Schema implements huma.SchemaProvider. The schema accepts any value, because the error of huma for a oneOf does not name the
+// alternatives. chargeTime.bind checks the value instead.
+func (chargeTime) Schema(huma.Registry) *huma.Schema { return &huma.Schema{} }
+
+// bind stores a result of parseStrictly in t.
+func (t *chargeTime) bind(value any) *Violation {
+	if number, ok := value.(json.Number); ok {
+		return bindNumber(reflect.ValueOf(&t.ms).Elem(), number)
+	}
+	t.isNow = value == chargedNow
+	if !t.isNow {
+		return &Violation{Message: `expected a Unix time in milliseconds, or "now"`}
+	}
+	return nil
 }
 
 type getKeyInput struct {
@@ -262,7 +288,7 @@ func addKeys(api *router) {
 		func(ctx context.Context, in *change[RefundRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.RefundKeyRequest{
 				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
-				Reference: in.body.Reference, ChargedAtMs: in.body.ChargedAtMs,
+				Reference: in.body.Reference, ChargedAtMs: in.body.ChargedAt.ms, Now: in.body.ChargedAt.isNow,
 			}
 			return adjusted(call(ctx, keysOf, (*service.Keys).RefundKey, req))
 		})

@@ -27,8 +27,23 @@ func TestKeys(t *testing.T) {
 		}
 		ann("topup", `, "amount": 2, "reference": "pay"`).want(200, "amount=2", "repeated=")
 		ann("topup", `, "amount": 3, "reference": "pay"`).want(422, `reason="REFERENCE_REUSED"`)
-		ann("topup", `, "amount": 2, "reference": ""`).want(422)
-		ann("topup", `, "amount": 2`).want(422)
+		for _, bad := range [][3]string{
+			{"topup", ``, "want a unique name"},
+			{"topup", `, "reference": ""`, "want a unique name"},
+			{"topup", `, "reference": null`, "want a unique name"},
+			{"refund", ``, "want the time in the charge's decision"},
+			{"refund", `, "charged_at_ms": 0`, "want the time in the charge's decision"},
+			{"refund", `, "charged_at_ms": null`, "want the time in the charge's decision"},
+			{"refund", `, "charged_at_ms": -1`, "want the time of the refunded charge"},
+			{"refund", `, "charged_at_ms": 9e11`, "expected an integer"},
+			{"refund", `, "charged_at_ms": "900000000000"`, "expected a Unix time in milliseconds, or"},
+			{"refund", `, "charged_at_ms": true`, "expected a Unix time in milliseconds, or"},
+			{"refund", `, "charged_at_ms": {}`, "expected a Unix time in milliseconds, or"},
+		} {
+			if r := ann(bad[0], `, "amount": 2`+bad[1]).want(422); !strings.Contains(r.field("detail"), bad[2]) {
+				t.Errorf("%s: got %s, want %q", r.request, r.text, bad[2])
+			}
+		}
 		ann("revoke", `, "reference": "other"`).want(404, `reason="UNKNOWN_REFERENCE"`)
 		ann("revoke", `, "reference": "pay"`).want(200, "amount=2")
 		ann("refund", `, "amount": 4, "charged_at_ms": 1800000000`).want(422)
@@ -37,7 +52,7 @@ func TestKeys(t *testing.T) {
 		c.get("/v1/keys/topups?policy=api&key=").want(200, "top_ups=[]")
 		c.get("/v1/keys/topups?policy=api&page_token=x").want(422)
 		c.wantRemaining("ann", 8)
-		ann("refund", `, "amount": 4`).want(200, "amount=4", "status.remaining=12")
+		ann("refund", `, "amount": 4, "charged_at_ms": "now"`).want(200, "amount=4", "status.remaining=12")
 		ann("reset", ``).want(200, "amount=6", "status.used=0")
 		ann("set", `, "plan": "pro", "event_time_ms": 900000000001`).want(200, "status.limit=15")
 		for range 2 { // The second response is the stored one.
@@ -70,7 +85,7 @@ func TestKeys(t *testing.T) {
 
 		for _, amount := range []string{"0", "-1", "0.5", "9223372036854775808"} {
 			ann("topup", `, "reference": "other", "amount": `+amount).want(422)
-			ann("refund", `, "amount": `+amount).want(422)
+			ann("refund", `, "charged_at_ms": "now", "amount": `+amount).want(422)
 			ann("set", `, "limit": `+amount).want(422)
 		}
 		ann("set", `, "plan": "gold"`).want(422)
@@ -190,7 +205,7 @@ func TestKeyWithUnreachableHome(t *testing.T) {
 		atHome.get("/v1/key?policy=tokens&key=ann").want(200, "used=3", `home.region="eu"`, "home.usage_age_ms=0")
 		eu.Partition()
 		c.post("/v1/keys/reset", ann+`}`).want(409, `reason="HOME_UNREACHABLE"`)
-		c.post("/v1/keys/refund", ann+`, "amount": 1}`).want(409, `reason="HOME_UNREACHABLE"`)
+		c.post("/v1/keys/refund", ann+`, "amount": 1, "charged_at_ms": "now"}`).want(409, `reason="HOME_UNREACHABLE"`)
 		c.post("/v1/keys/block", ann+`}`).want(200, `pending_homes=["eu"]`, "status.home.lacks_change=true")
 	})
 }

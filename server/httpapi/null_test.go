@@ -30,7 +30,7 @@ func TestNullAndEmptyFields(t *testing.T) {
 			{"reservations", ann + `"cost": null}`},
 			{"permits/acquire", `{"policy": "deploy", "permits": null}`},
 			{"keys/topup", ann + `"amount": null, "reference": "pay"}`},
-			{"keys/refund", ann + `"amount": null}`},
+			{"keys/refund", ann + `"amount": null, "charged_at_ms": "now"}`},
 			{"keys/block", ann + `"for_ms": null}`},
 			{"keys/set", ann + `"limit": null}`},
 			{"keys/set", `{"policy": "double", "key": "ann", "windows": {"minute": null}}`},

@@ -55,6 +55,7 @@ type (
 		OpenEnum                  []string `json:"x-extensible-enum"`
 		Minimum, Maximum, Default json.RawMessage
 		Items                     *apiSchema
+		OneOf                     []apiSchema
 		Properties                map[string]apiSchema
 		Required                  []string
 	}
@@ -112,6 +113,11 @@ func TestDocumentSuitsGenerators(t *testing.T) {
 	if request.AdditionalProperties == nil || request.Properties["cost"].Default != nil || len(request.Required) != 2 {
 		t.Errorf("CheckRequest is %+v, want a closed object that needs only the policy and the key", request)
 	}
+	for name, field := range map[string]string{"RefundRequest": "charged_at_ms", "TopUpRequest": "reference"} {
+		if !slices.Contains(schemas.Map()[name].Required, field) {
+			t.Errorf("%s does not require %s", name, field)
+		}
+	}
 	reason := schemas.SchemaFromRef(schemas.Map()["Decision"].Properties["reason"].Ref)
 	for value, s := range map[string]*huma.Schema{
 		"LIMIT": reason, "EXPIRED": schemas.Map()["Permit"].Properties["reason"], "leader": schemas.Map()["Health"].Properties["state"],
@@ -166,6 +172,10 @@ func (s apiSchema) describe(required bool) string {
 		text = fmt.Sprintf("[%s](#%s)", name, strings.ToLower(name))
 	case s.Items != nil:
 		text = "array of " + s.Items.describe(false)
+	case s.OneOf != nil:
+		text = strings.Join(convertAll(s.OneOf, func(one apiSchema) string { return one.describe(false) }), ", or ")
+	case len(s.Enum) == 1:
+		text = "`" + s.Enum[0] + "`"
 	case s.Enum != nil || s.OpenEnum != nil:
 		text = "one of `" + strings.Join(slices.Concat(s.Enum, s.OpenEnum), "`, `") + "`"
 	case s.Minimum != nil && s.Maximum != nil:

@@ -38,7 +38,7 @@ func (in *listTopUpsInput) checkQuery(query url.Values) *Violation {
 func addTopUps(api *router, tag string) {
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/keys/topups", id: "list-topups", tag: tag, rpc: tkcoordv1.Keys_ListTopUps_FullMethodName,
-		summary: "List the top-ups that have a reference, in pages",
+		summary: "List the top-ups that the cluster remembers, in pages",
 	}, listTopUps)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/keys/revoke", id: "revoke-topup", tag: tag, rpc: tkcoordv1.Keys_RevokeTopUp_FullMethodName,

@@ -79,12 +79,12 @@ func Change[Q, R proto.Message](ctx context.Context, r *Router, op *Operation[Q,
 
 // Refund gives the cost of part back to its key, but no more than the key has used, and writes no audit
 // record. It waits for a leader until ctx ends, and refunds at most once. policies is access.Identity.Policies
-// of the Envoy that asks.
+// of the Envoy that asks. Envoy cannot name the time of the charge, so the refund is for now; see fsm.AdjustKey.ByEnvoy.
 func (r *Router) Refund(ctx context.Context, part fsm.Part, policies []string) error {
 	ctx = incoming.WithCaller(ctx, nil)
 	c, err := RefundKey.newCall(ctx, &tkcoordv1.RefundKeyRequest{
 		Policy: part.Policy, Key: cmp.Or(part.WholeKey, part.Key), Shortened: part.WholeKey == "", Amount: part.Cost,
-		Plan: part.Requested.Plan, IdempotencyKey: rand.Text(),
+		Plan: part.Requested.Plan, IdempotencyKey: rand.Text(), Now: true,
 	})
 	if err != nil {
 		return err

@@ -1,6 +1,7 @@
 package rpc_test
 
 import (
+	"crypto/rand"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -24,7 +25,7 @@ policies:
 	expectCode(t, "the first message", err, codes.OK)
 	keys := tkcoordv1.NewKeysClient(n.as(certs.of("root", access.Operator)))
 	for _, name := range []string{"bank", "shop"} {
-		_, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: name, Key: "ann", Amount: 1})
+		_, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: name, Key: "ann", Amount: 1, Reference: rand.Text()})
 		expectCode(t, "TopUpKey", err, codes.OK)
 	}
 	for err == nil && len(m.KeyNotices) == 0 {

@@ -33,7 +33,7 @@ policies:
 		})
 		_, resetErr := helpdesk.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: policy, Key: "ann"})
 		_, loginErr := shop.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: policy, Key: "bob"})
-		_, refundErr := shop.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: policy, Key: "bob", Amount: 1})
+		_, refundErr := shop.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: policy, Key: "bob", Amount: 1, Now: true})
 		_, topUpsErr := helpdesk.ListTopUps(ctx, &tkcoordv1.ListTopUpsRequest{Policy: policy})
 		_, revokeErr := helpdesk.RevokeTopUp(ctx, &tkcoordv1.RevokeTopUpRequest{Policy: policy, Key: "ann", Reference: "r"})
 		if want := map[string]string{"api": reason.UnknownReference, "other": reason.Forbidden}[policy]; reason.Of(revokeErr) != want {

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -69,6 +70,28 @@ func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (
 // PauseKey denies the requests of a key for a while. Like a charge, it is not audited, whoever the caller is.
 func (k *Keys) PauseKey(ctx context.Context, req *tkcoordv1.PauseKeyRequest) (*tkcoordv1.PauseKeyResponse, error) {
 	return route.Change(ctx, k.router, route.PauseKey, req, route.KeyChange{})
+}
+
+// checkAdjustment returns an *fsm.FieldError for a top-up without a reference, and for a refund that does not name exactly one of
+// a time and now. Neither has a safe default: a repeated top-up would count twice, and a late refund would lower the usage of
+// the wrong period. The calls of all front ends and of regions pass this check, so they need none of their own.
+func checkAdjustment(req proto.Message) error {
+	switch req := req.(type) {
+	case *tkcoordv1.TopUpKeyRequest:
+		if req.Reference == "" {
+			return &fsm.FieldError{Field: "reference", Value: "none", Want: "a unique name for the top-up, such as the ID of its payment"}
+		}
+	case *tkcoordv1.RefundKeyRequest:
+		if req.ChargedAtMs == 0 && !req.Now {
+			const want = `the time in the charge's decision, or "now" for the current windows; ` +
+				"a decision without a time has nothing to refund"
+			return &fsm.FieldError{Field: "charged_at_ms", Value: "none or 0", Want: want}
+		}
+		if req.ChargedAtMs != 0 && req.Now {
+			return &fsm.FieldError{Field: "charged_at_ms", Value: `both a time and "now"`, Want: "only one of them"}
+		}
+	}
+	return nil
 }
 
 // classifyChange says how a call of method, which changes keys, is treated for the caller of ctx. byApplication is true for a

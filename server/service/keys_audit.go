@@ -34,6 +34,9 @@ func targetOf(req route.KeyRequest) string {
 
 // describeKeyCall returns the Change for the request of a call that changes keys. It fails if the request is invalid.
 func describeKeyCall(req proto.Message) (Change, error) {
+	if err := checkAdjustment(req); err != nil {
+		return Change{}, err
+	}
 	switch req := req.(type) {
 	case *tkcoordv1.SetKeysRequest:
 		cmd, err := wire.SetKeysCommand(req)

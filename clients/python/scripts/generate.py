@@ -62,8 +62,6 @@ def build_options() -> dict[str, Any]:
         for operation in methods.values():
             name = operation["operationId"].replace("topup", "top-up").title().replace("-", "")
             schemas[f"{name}Options"] = {"type": "object", "properties": optional_fields(operation)}
-    # Unlike the HTTP API, the client requires the time of the charge, as an argument of its own.
-    del schemas["RefundKeyOptions"]["properties"]["charged_at_ms"]
     return schemas
 
 

@@ -104,7 +104,7 @@ def test_keys(client: Client) -> None:
     charged_at = client.check("api", key, 3).charged_at_ms
     assert charged_at
     for uncharged in (client.check("api", key).charged_at_ms, 0):
-        with pytest.raises(ValueError, match="nothing to refund"):
+        with pytest.raises(tkcoord.APIError, match="nothing to refund"):
             keys.refund("api", key, 1, charged_at_ms=uncharged)  # type: ignore[arg-type]
     assert keys.refund("api", key, 1, charged_at_ms=charged_at).amount == 1
     assert keys.reset("api", key).amount == 2

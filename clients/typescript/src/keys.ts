@@ -9,14 +9,6 @@ type Options<T> = {
   [Name in keyof T as undefined extends T[Name] ? Name : never]: T[Name];
 } & CallOptions;
 
-type RefundOptions = Omit<Options<api.RefundRequest>, "chargedAtMs"> & {
-  /**
-   * The time in the charge's decision, which selects the windows to refund. "now" selects the
-   * current windows, for a refund that belongs to no particular charge.
-   */
-  chargedAtMs: number | "now";
-};
-
 /**
  * Reads and changes keys. A change takes effect once, however often the client has to send it. It
  * needs the role support, except for a reset or a refund under a policy with applicationRefunds.
@@ -87,14 +79,18 @@ export class Keys {
     return this.#call<api.KeyAdjusted>("POST", "/v1/keys/reset", { policy, key }, options);
   }
 
-  /** Gives units back to a key, at most as many as it has used. */
-  async refund(policy: string, key: Key, amount: number, options: RefundOptions) {
-    if (!options?.chargedAtMs) {
-      throw new TypeError("chargedAtMs is required: a decision without it has nothing to refund");
-    }
-    const chargedAtMs = options.chargedAtMs === "now" ? undefined : options.chargedAtMs;
-    const fields = { policy, key, amount, chargedAtMs };
-    return this.#call<api.KeyAdjusted>("POST", "/v1/keys/refund", fields, options);
+  /**
+   * Gives units back to a key, at most as many as it has used. `chargedAtMs` comes from the
+   * charge's decision, and selects the windows to refund. "now" selects the current windows, for a
+   * refund that belongs to no particular charge.
+   */
+  refund(
+    policy: string,
+    key: Key,
+    amount: number,
+    options: Options<api.RefundRequest> & Pick<api.RefundRequest, "chargedAtMs">,
+  ) {
+    return this.#call<api.KeyAdjusted>("POST", "/v1/keys/refund", { policy, key, amount }, options);
   }
 
   /** Gives a key more units. A repeat with the same reference has no effect. */

@@ -1130,11 +1130,8 @@ export interface components {
              * @example 3
              */
             amount: number;
-            /**
-             * Format: int64
-             * @description From the charge's decision. It selects the windows to refund.
-             */
-            chargedAtMs?: number;
+            /** @description The time in the charge's decision, or now for the current windows. */
+            chargedAtMs: number | "now";
             /**
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
              * @example ann

@@ -40,7 +40,7 @@ func KeyAdjustedOf(res AdjustmentResponse) KeyAdjusted {
 	return out
 }
 
-// A TopUp describes a top-up that has a reference.
+// A TopUp describes a top-up whose reference the cluster remembers.
 type TopUp struct {
 	Key               string `json:"key" doc:"The key, such as a customer's ID."`
 	Shortened         bool   `json:"shortened,omitempty" doc:"True if key is the shortened form of a long key."`

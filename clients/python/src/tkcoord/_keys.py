@@ -114,15 +114,13 @@ class AsyncKeys:
         charged_at_ms comes from the charge's decision, and selects the windows to refund. "now"
         selects the current windows, for a refund that belongs to no particular charge.
         """
-        if not charged_at_ms:
-            raise ValueError("a decision without charged_at_ms has nothing to refund")
         return await self._change(
             models.KeyAdjusted,
             "/v1/keys/refund",
             policy=policy,
             key=key,
             amount=amount,
-            charged_at_ms=None if charged_at_ms == "now" else charged_at_ms,
+            charged_at_ms=charged_at_ms,
             **fields,
         )
 

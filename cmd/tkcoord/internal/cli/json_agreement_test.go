@@ -25,7 +25,8 @@ policies:
 		return tkcoord(t, append(strings.Fields(command), "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")...)
 	}
 	for _, command := range []string{
-		"key set calls ann --plan pro --note hello", "check calls ann -n 5", "key topup calls ann 3", "key refund calls ann 1",
+		"key set calls ann --plan pro --note hello", "check calls ann -n 5", "key topup calls ann 3",
+		"key refund calls ann 1 --charged-at now",
 		"reserve calls ann -n 4 --ttl 1h", "check calls bob -n 2", "key block calls eve --for 1h", "check trial ann -n 2",
 	} {
 		if got := on(command); got.code != exitDone {

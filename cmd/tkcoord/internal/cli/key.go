@@ -264,25 +264,31 @@ reference with another amount is an error.`,
 
 func newKeyRefundCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "refund POLICY KEY AMOUNT",
+		Use:   "refund POLICY KEY AMOUNT --charged-at TIME",
 		Short: "Give used units back to a key",
 		Long: `Give units back to a key, for example those of requests that have failed. The
 key gets at most as many units as it has used in the refunded window.
 
-With --charged-at, the refund goes into the windows that contain that time,
-and corrects a period that has ended since.
+The refund goes into the windows that contain the time in --charged-at, and
+corrects a period that has ended since. Use --charged-at now for the current
+windows, if the refund belongs to no particular charge.
+
 With --reference, a repeat has no effect for at least 35 days.`,
-		Example: `  tkcoord key refund api ann 2
+		Example: `  tkcoord key refund api ann 2 --charged-at now
   tkcoord key refund api ann 2 --reference j7 --charged-at 2026-01-31T14:05:00Z`,
 	}
 	var reference string
 	var chargedAt int64
+	var isNow bool
 	addNameFlag(cmd, "reference", &reference, "your `ID` for this refund, such as that of a failed job")
-	addChargedAtFlag(cmd, &chargedAt)
+	addChargedAtFlag(cmd, &chargedAt, &isNow)
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
+		if !cmd.Flags().Changed("charged-at") {
+			return usagef("--charged-at is required: give the time of the charge, or now for the current windows")
+		}
 		req := &tkcoordv1.RefundKeyRequest{
 			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(),
-			Reference: reference, ChargedAtMs: chargedAt,
+			Reference: reference, ChargedAtMs: chargedAt, Now: isNow,
 		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.RefundKey)
 		if err != nil {

@@ -350,7 +350,10 @@ func TestCommandsOfAllowanceAndBalance(t *testing.T) {
 	run("", "key set credits ann --limit 50", "prepaid balance")
 	run("", "key topup credits ann 50", `remaining +50\n`)
 	run("", "check api ann --cost 1030", `yes \(30 from the balance\) +1000 +20 `)
-	run("", "key refund api ann 10", `gave back 10 units, 10 of them to the balance.*drawn +20 .*balance +30 in credits\nremaining +30\n`)
+	run("", "key refund api ann 10", "--charged-at is required")
+	run("", "key refund api ann 10 --charged-at 0", "has nothing to refund")
+	run("", "key refund api ann 10 --charged-at now",
+		`gave back 10 units, 10 of them to the balance.*drawn +20 .*balance +30 in credits\nremaining +30\n`)
 	run("", "check api ann --cost 30", `yes `)
 	run("", "key get api ann", `INSUFFICIENT_BALANCE.*top\sup\sthe\sbalance.*key\stopup`)
 	run("", "policy delete credits --yes --forget-usage credits", `there would be no policy "credits"`)

@@ -25,16 +25,20 @@ func addNameFlag(cmd *cobra.Command, flag string, value *string, usage string) {
 	})
 }
 
-// addChargedAtFlag defines --charged-at, whose value it stores in Unix ms.
-func addChargedAtFlag(cmd *cobra.Command, chargedAt *int64) {
-	const usage = "the `time` of the charge in RFC 3339, or the charged_at_ms of its decision"
+// addChargedAtFlag defines --charged-at, whose value is either a time, which it stores in Unix ms, or "now".
+func addChargedAtFlag(cmd *cobra.Command, chargedAt *int64, isNow *bool) {
+	const usage = "the `time` of the charge in RFC 3339, the charged_at_ms of its decision, or now (required)"
 	cmd.Flags().Func("charged-at", usage, func(text string) (err error) {
+		*chargedAt, *isNow = 0, text == "now"
+		if *isNow {
+			return nil
+		}
 		*chargedAt, err = strconv.ParseInt(text, 10, 64)
 		if err != nil {
 			*chargedAt, err = parseLineTime("--charged-at", text)
 		}
 		if err != nil || text == "" || *chargedAt < 0 {
-			return errors.New("want Unix milliseconds, or a time such as 2026-01-31T14:05:00Z")
+			return errors.New("want Unix milliseconds, a time such as 2026-01-31T14:05:00Z, or now")
 		}
 		return nil
 	})

@@ -173,7 +173,8 @@ func floodWithRecordsOfCaller(ctx context.Context, conn floodConn, _ string, i i
 	_, _ = edges.Exchange(ctx, &tkcoordv1.ExchangeRequest{EdgeId: key[:min(len(key), 60)], Incarnation: 1, Seq: 1})
 	_, _ = edges.Acquire(ctx, &tkcoordv1.AcquireRequest{EdgeId: "edge", Policy: "locks", Key: key, Ticket: ticket, N: 1, TtlMs: 30_000})
 	_, _ = limiter.Admit(ctx, &throttlekitv1.AdmitRequest{Policy: "locks", Key: key + "."})
-	_, _ = tkcoordv1.NewKeysClient(conn).RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: "calm", Key: key, Amount: 1, Reference: key})
+	refund := &tkcoordv1.RefundKeyRequest{Policy: "calm", Key: key, Amount: 1, Reference: key, Now: true}
+	_, _ = tkcoordv1.NewKeysClient(conn).RefundKey(ctx, refund)
 	parts := slices.Repeat([]*tkcoordv1.ChargePart{{Policy: "calm", Key: floodKey(0), Cost: 1, Estimate: true}}, 16)
 	_, _ = tkcoordv1.NewChargesClient(conn).Charge(ctx,
 		&tkcoordv1.ChargeRequest{Parts: parts, Reservation: &tkcoordv1.ReservationTerms{}, IdempotencyKey: strconv.Itoa(i)})

@@ -95,7 +95,7 @@ const notRestoredHelp = `A restore brings back counts, balances, plans, billing 
 policies, but not these:
   - Open reservations stay charged with their estimates, and cannot be settled.
   - Stored responses are gone, so a request that is retried across the restore
-    counts twice. Top-ups and refunds with a reference still count once.
+    counts twice. Top-ups, and refunds with a reference, still count once.
   - The blocks of blockFor end, and so do permits and locks.`
 
 func defaultRestoredName(h *transport.BackupHeader) string {

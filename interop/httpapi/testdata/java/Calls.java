@@ -145,7 +145,11 @@ public class Calls {
     var revoke = new RevokeTopUpRequest().policy("units").key(key).reference("payment");
     want(50L, keys.revokeTopup(revoke, null).getAmount());
     var refund = new RefundRequest().policy("units").key(key).amount(3L);
+    refund.chargedAtMs(new RefundRequestChargedAtMs("now"));
     want(3L, keys.refundKey(refund, null).getAmount());
+    var lastYear = System.currentTimeMillis() - 365 * 86_400_000L;
+    refund.chargedAtMs(new RefundRequestChargedAtMs(lastYear));
+    want(true, keys.refundKey(refund, null).getWindowEnded());
     want(0L, keys.releaseAssumed(new ReleaseAssumedRequest().policy("units")).getUnits());
     var reset = keys.resetKey(new ResetKeyRequest().policy("api").key(key), null);
     want(0L, reset.getStatus().getUsed());
