@@ -8,6 +8,7 @@ import { type Attempt, type Cluster, isResult, MAX_STALL_MS, type Request } from
 import type { Reply } from "./connections.js";
 import { decode, encode, type Fields } from "./encoding.js";
 import type { Node, Response } from "./node.js";
+import type { Receipt } from "./receipt.js";
 import { loadBuiltin, randomUUID } from "./runtime.js";
 import { type Batch, Sequences } from "./sequence.js";
 import { LONG_AGO, measureStalls, now, onAbort, runSoon, startTimer } from "./waiting.js";
@@ -59,9 +60,6 @@ interface Result {
 
 /** A check in one batch. */
 class Item {
-  /** The batch, once the check is being sent. The check must release it. */
-  batch?: Batch;
-  position = 0;
   /** The shared first attempt, as far as it concerns this check. */
   attempt?: Attempt;
   /** One of REFUSALS, if that is the check's outcome in this batch. */
@@ -73,7 +71,16 @@ class Item {
     readonly text: string,
     public deadline: number,
     readonly signal: AbortSignal | undefined,
+    /** It has the batch and the position once the check is being sent. */
+    readonly receipt: Receipt,
   ) {}
+
+  /** Gives the check its place in a batch, which its receipt must release. */
+  join(batch: Batch, position: number): void {
+    this.receipt.batch = batch;
+    this.receipt.position = position;
+    this.receipt.text = this.text;
+  }
 
   /** Returns the response that /v1/check would have sent, and takes note of a refusal. */
   readResult({ decision, headers = {}, problem, epoch, level }: Result, sentAt: number): Response {
@@ -81,8 +88,8 @@ class Item {
       return { status: decision.allowed ? 200 : 429, headers, body: decode(decision), sentAt };
     }
     if (REFUSALS.includes(problem?.reason)) this.refusal = problem?.reason;
-    if (epoch) this.batch?.noteEpoch(epoch, level ?? 0);
-    if (this.refusal === "BATCH_REUSED") this.batch?.abandonSequence();
+    if (epoch) this.receipt.batch?.noteEpoch(epoch, level ?? 0);
+    if (this.refusal === "BATCH_REUSED") this.receipt.batch?.abandonSequence();
     return { status: problem?.status ?? 502, headers, body: decode(problem ?? {}), sentAt };
   }
 
@@ -91,6 +98,7 @@ class Item {
     if (!this.wake) return;
     this.deadline += Math.min(stallMs, MAX_STALL_MS);
     this.attempt = attempt;
+    if (attempt?.response) this.receipt.noteResponse(attempt.response);
     this.wake();
   }
 }
@@ -123,7 +131,11 @@ class Checks {
   constructor(private readonly cluster: Cluster) {}
 
   /** Implements checkOnce. */
-  async check(fields: object, signal: AbortSignal | undefined): Promise<Response> {
+  async check(
+    fields: object,
+    signal: AbortSignal | undefined,
+    receipt: Receipt,
+  ): Promise<Response> {
     const { timeoutMs } = this.cluster.settings;
     const begin = now();
     let deadline = begin + timeoutMs;
@@ -136,7 +148,7 @@ class Checks {
       moves++
     ) {
       signal?.throwIfAborted();
-      const item = new Item(text, deadline, signal);
+      const item = new Item(text, deadline, signal, receipt);
       // An edge runtime ties I/O to one incoming request, so its checks cannot share any.
       const isShared = this.#inProgress++ > 0 && loadBuiltin !== undefined;
       try {
@@ -148,8 +160,8 @@ class Checks {
         if (!item.refusal) return response;
       } finally {
         this.#inProgress--;
-        item.batch?.release();
       }
+      receipt.undoLater(); // An earlier attempt in that batch may still be on its way.
       deadline = Math.max(item.deadline, now() + Math.min(timeoutMs, TIME_AFTER_MOVE_MS));
       if (item.refusal === "EXHAUSTED") {
         this.#lacksRoomUntil = now() + PAUSE_WITHOUT_ROOM_MS;
@@ -157,16 +169,18 @@ class Checks {
       }
     }
     const identified = { ...fields, pollMs: 0, requestId: randomUUID() };
-    const request = { path: "/v1/check", fields: identified, marksFirstAttempt: true };
-    return this.cluster.call<Fields>({ ...request, signal, deadline });
+    receipt.request = { path: "/v1/check", fields: identified, marksFirstAttempt: true };
+    return this.cluster.call<Fields>({ ...receipt.request, signal, deadline, receipt });
   }
 
   /** Sends a batch of one check, or the retries of one check of a batch. */
   #sendAlone(item: Item): Promise<Response> {
+    const { receipt } = item;
     const createBody = () => {
-      if (item.batch) return item.batch.encodeRetry(item.position, item.text);
-      item.batch = this.#sequences.openBatch(1);
-      return item.batch.encodeFirstAttempt([item.text]);
+      if (receipt.batch) return receipt.batch.encodeRetry(receipt.position, item.text);
+      const batch = this.#sequences.openBatch(1);
+      item.join(batch, 0);
+      return batch.encodeFirstAttempt([item.text]);
     };
     const readSuccess = ({ text }: Reply, sentAt: number): Response | undefined => {
       const results = parseResults(text.slice(text.lastIndexOf("\n", text.length - 2) + 1));
@@ -180,6 +194,7 @@ class Checks {
       signal: item.signal,
       deadline: item.deadline,
       failed: item.attempt,
+      receipt,
       createBody,
       readSuccess,
       isAnsweredBy: (response) => item.refusal !== undefined || isResult(response),
@@ -246,11 +261,11 @@ class Checks {
       createBody: () => {
         items = this.#takeItems();
         const batch = this.#sequences.openBatch(items.length);
-        items.forEach((item, position) => {
-          item.batch = batch;
-          item.position = position;
-        });
         sentAt = now();
+        items.forEach((item, position) => {
+          item.join(batch, position);
+          item.receipt.noteAttempt(sentAt);
+        });
         isUnanswered = true;
         this.#unanswered++;
         this.#schedule();
@@ -296,11 +311,12 @@ export function checkOnce<Body>(
   cluster: Cluster,
   fields: object,
   signal: AbortSignal | undefined,
+  receipt: Receipt,
 ): Promise<Response<Body>> {
   let checks = checksOfClusters.get(cluster);
   if (!checks) {
     checks = new Checks(cluster);
     checksOfClusters.set(cluster, checks);
   }
-  return checks.check(fields, signal) as Promise<Response<Body>>;
+  return checks.check(fields, signal, receipt) as Promise<Response<Body>>;
 }

@@ -7,13 +7,14 @@ import {
   throwIfDenied,
   validateOnOutage,
 } from "./decision.js";
-import { deliver, findReservation, withdraw } from "./delivery.js";
+import { deliver } from "./delivery.js";
 import { type Key, requireObject } from "./encoding.js";
 import { APIError, UnavailableError } from "./errors.js";
 import { Keys } from "./keys.js";
 import type { Lease } from "./lease.js";
 import type { Response } from "./node.js";
 import { type OpenPermit, openPermit, type Permit, type PermitOptions } from "./permit.js";
+import { Receipt } from "./receipt.js";
 import { type Grant, keepPermits, pathOf, stopRenewing } from "./reservation.js";
 import { responseOf, runHolding, trackOpening, type UntilOptions } from "./resource.js";
 import { randomUUID, warn, warnOnce } from "./runtime.js";
@@ -24,7 +25,18 @@ import { now, waitFor } from "./waiting.js";
 
 /** The fields of a request that the client sets. */
 type OwnFields =
-  "policy" | "key" | "waitMs" | "pollMs" | "arrivalUs" | "requestId" | "firstAttempt" | "strict";
+  | "policy"
+  | "key"
+  | "waitMs"
+  | "pollMs"
+  | "arrivalUs"
+  | "requestId"
+  | "firstAttempt"
+  | "strict"
+  | "undoable";
+
+/** The key of the method that middleware uses for a check that it may have to undo. */
+export const checkUndoable = Symbol("checkUndoable");
 
 export interface CheckOptions extends Omit<api.CheckRequest, OwnFields>, CallOptions {
   /** The default is "refuse". It does not apply to a request that waits for its turn. */
@@ -85,19 +97,28 @@ export class Client {
   /**
    * Charges a cost to a key if it fits. A denial is a result, and charges nothing. Under a leaky
    * bucket, the call returns when it is the request's turn. The client's retries count once, unless
-   * leased credits have paid for the first attempt.
+   * leased credits have paid for the first attempt. If the call fails or is aborted after the
+   * cluster may have charged it, it is undone in the background, unless onOutage has allowed it or
+   * it has an idempotencyKey.
    */
   async check(policy: string, key: Key, options: CheckOptions = {}): Promise<Decision> {
     requireObject(options);
-    return this.#admit("/v1/check", policy, key, options);
+    const { decision, receipt } = await this.#admit("/v1/check", policy, key, options);
+    receipt.keep();
+    return decision;
+  }
+
+  /** Like check. The caller must keep or undo the receipt. It is not a part of the public API. */
+  [checkUndoable](policy: string, key: Key, options: CheckOptions): Promise<Admitted> {
+    return this.#admit("/v1/check", policy, key, { ...options, undoable: true });
   }
 
   /**
    * Waits for the request's turn in a queue at the cluster, and charges it then. Callers are served
    * in order of arrival, and one whose signal is aborted before its turn costs nothing. If this
-   * process learns of its turn too late, the turn is lost and the request waits again. That is a
-   * second charge, so it happens neither with an idempotencyKey of the caller, nor under a balance
-   * or a policy with `then`, `billingPeriods` or a journal.
+   * process learns of its turn too late, it gives that turn back to fixed windows and balances, and
+   * waits again. The other strategies keep the lost turn. A request with an idempotencyKey keeps
+   * even a late turn.
    *
    * @throws DeniedError after maxWaitMs, or at once if the retry time alone is too long.
    */
@@ -282,8 +303,12 @@ export class Client {
       await waitFor(opening, Number.POSITIVE_INFINITY, signal);
       return await opening;
     } catch (error) {
-      // If the signal has ended the call, its reservation is given back when it arrives.
-      opening.then((late) => this.#giveBack(late.reservation, { ...rest, cost })).catch(() => {});
+      // The signal may have ended the call while it renewed its permits.
+      const undo = ({ lease, receipt }: Opened) => {
+        lease.stop();
+        receipt.undoLater();
+      };
+      opening.then(undo, () => {});
       throw error;
     }
   }
@@ -292,66 +317,57 @@ export class Client {
   async #reserve(policy: string, key: Key, options: ReserveOptions & Parts): Promise<Opened> {
     const { onOutage = "refuse", cost = 1 } = options;
     const sentAt = now();
+    const allows = onOutage !== "refuse";
+    const { decision, receipt } = await this.#admit("/v1/reservations", policy, key, options);
     const keep = async (decision: Decision & Grant) => {
       const request = { ...options, policy };
-      const allows = onOutage !== "refuse";
       const lease = await keepPermits(this.#settings, decision, request, sentAt, allows);
       const reservation = Object.defineProperty(decision, "signal", { value: lease.signal });
-      return { reservation: reservation as Reservation, lease };
+      return { reservation: reservation as Reservation, lease, receipt };
     };
-    const decision = await this.#admit("/v1/reservations", policy, key, options);
     try {
       return await keep(decision);
     } catch (error) {
-      this.#giveBack(decision, options);
       // A request that may have waited must not fail open.
-      if (decision.wait || !(error instanceof UnavailableError)) throw error;
+      if (decision.wait || !allows || !(error instanceof UnavailableError)) {
+        receipt.undoLater();
+        throw error;
+      }
+      receipt.keep();
+      this.#giveBack(decision, options); // Nobody will settle the estimates.
       return keep(await decideInOutage(error, onOutage, { policy, key, cost }));
     }
   }
 
-  /** Decides a check or a reservation. */
-  async #admit(path: string, policy: string, key: Key, options: CheckOptions): Promise<Decision> {
+  /** Decides a check or a reservation. The receipt is blank unless the cluster has allowed it. */
+  async #admit(
+    path: string,
+    policy: string,
+    key: Key,
+    options: CheckOptions & Pick<api.CheckRequest, "undoable">,
+  ): Promise<Admitted> {
     const { onOutage = "refuse", idempotencyKey, maxWaitMs, signal, ...rest } = options;
     validateOnOutage(onOutage);
     if (maxWaitMs && onOutage !== "refuse") {
       throw new TypeError("maxWaitMs takes no onOutage, which would release all waiters at once");
     }
-    const isReservation = path === "/v1/reservations";
-    let firstSentAt: number | undefined;
-    const first: Request = {
-      path,
-      fields: Object.assign(rest, { policy, key }),
-      // Only the response has the ID that can give a reservation back.
-      signal: isReservation ? undefined : signal,
-      onSent(sentAt) {
-        firstSentAt ??= sentAt;
-      },
-    };
-    const admission = new Admission(first, idempotencyKey, maxWaitMs);
-    const giveBack = (unused: unknown) => this.#giveBack(unused as Reservation, rest);
+    const fields = Object.assign(rest, { policy, key });
+    const receipt = new Receipt(this.#settings, fields);
+    const admission = new Admission({ path, fields, signal }, receipt, idempotencyKey, maxWaitMs);
+    let decision: Decision | undefined;
     try {
-      return decisionOf(policy, await admission.run(this.#settings, signal, giveBack));
+      decision = decisionOf(policy, await admission.run(this.#settings));
     } catch (error) {
-      // A reservation whose response was lost would be charged at its TTL. A proxy may keep its
-      // connection to the node open after the caller has left. The request would then stay in the
-      // queue, and be charged at its turn.
-      const mayStillBeCharged = isReservation ? !(error instanceof APIError) : signal?.aborted;
-      if (admission.hasWaited && mayStillBeCharged) {
-        withdraw(this.#settings, admission.createWithdrawal(), giveBack);
-      }
       if (admission.hasWaited || !(error instanceof UnavailableError)) throw error;
-      const isRefused = onOutage === "refuse" && error.reason === "UNAVAILABLE";
-      // The retry may be the first attempt that arrives, and must not charge a final part then.
-      const mayRetry = isReservation && !partsOf(rest).some((part) => part.final);
-      if (mayRetry && isRefused && firstSentAt !== undefined) {
-        findReservation(this.#settings, first, firstSentAt, giveBack);
-      }
-      return decideInOutage(error, onOutage, { policy, key, cost: rest.cost ?? 1 });
+      decision = await decideInOutage(error, onOutage, { policy, key, cost: rest.cost ?? 1 });
+      if (decision.allowed) receipt.keep();
+    } finally {
+      if (!decision?.allowed) receipt.undoLater();
     }
+    return { decision, receipt };
   }
 
-  /** Settles the estimates of a reservation whose work will not run with 0, in the background. */
+  /** Settles the estimates of a reservation with 0, in the background. */
   #giveBack(unused: Decision & Grant, request: Parts): void {
     const costs = partsOf(request).map((part) => (part.final ? (part.cost ?? 1) : 0));
     if (unused.id) this.#endReservation(unused, costs).catch(() => {});
@@ -376,6 +392,13 @@ export class Client {
 interface Opened {
   reservation: Reservation;
   lease: Lease;
+  receipt: Receipt;
+}
+
+/** A decision, and what is needed to undo it. */
+interface Admitted {
+  decision: Decision;
+  receipt: Receipt;
 }
 
 /** The fields of a reservation that describe the costs of its parts. */

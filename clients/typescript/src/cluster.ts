@@ -4,6 +4,7 @@ import type { Credentials, Message } from "./connections.js";
 import { encode } from "./encoding.js";
 import { APIError, RefusalError, UnavailableError } from "./errors.js";
 import { FRESH_CONNECTION_MS, Node, type Response, type SuccessReader } from "./node.js";
+import type { Receipt } from "./receipt.js";
 import { warn } from "./runtime.js";
 import type { Problem } from "./schema.js";
 import { CredentialSource, type Settings } from "./settings.js";
@@ -63,6 +64,8 @@ export interface Request extends CallOptions {
   givesUpAt?: number;
   /** Called after each attempt that may have arrived. Until then, the request has no effect. */
   onSent?: (sentAt: number) => void;
+  /** Is told of each attempt and each response. */
+  receipt?: Receipt;
   /** True if the first attempt gets the field first_attempt. */
   marksFirstAttempt?: boolean;
   /** Returns the body of each attempt, in place of the fields. */
@@ -349,6 +352,7 @@ export class Cluster {
         const message = messageOf(request, fields, credentials, !retries.hasAttempted);
         retries.hasAttempted = true;
         const attempt = { node, response: await this.#attempt(node, request, message, retries) };
+        if (attempt.response) request.receipt?.noteResponse(attempt.response);
         if (isLast(attempt.response)) return attempt;
         await pauseAfter(attempt);
       } finally {
@@ -428,6 +432,7 @@ export class Cluster {
     const maxIdleMs = waitMs ? FRESH_CONNECTION_MS : undefined;
     const { onLine, readSuccess } = request;
     if (onLine) message.onText = splitLines((line) => onLine(node, line));
+    request.receipt?.noteAttempt(sentAt);
     const exchange = node.send(message, this.#credentials.read(), maxIdleMs, readSuccess);
     try {
       for (let pause = this.#patienceMs; ; pause = this.#patienceMs / 4) {
@@ -450,7 +455,8 @@ export class Cluster {
       }
     } finally {
       exchange.abandon();
-      if (!exchange.wasRefused) request.onSent?.(sentAt);
+      if (exchange.wasRefused) request.receipt?.noteUnsent();
+      else request.onSent?.(sentAt);
       this.#noteStates();
     }
   }

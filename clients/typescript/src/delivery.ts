@@ -1,9 +1,11 @@
-// Debits, settlements and releases, which are retried in the background if their caller gives up.
+// Debits, settlements, releases and undos, which are retried in the background if their caller
+// gives up.
 
 import { type Cluster, clusterOf, type Request } from "./cluster.js";
+import type { Fields } from "./encoding.js";
 import { UnavailableError } from "./errors.js";
 import type { Response } from "./node.js";
-import { warn } from "./runtime.js";
+import { loadBuiltin, warn } from "./runtime.js";
 import type { Settings } from "./settings.js";
 import { LONG_AGO, now, Slots, waitFor } from "./waiting.js";
 
@@ -14,10 +16,6 @@ const SCHEDULES = {
   settlement: { totalMs: 60_000, afterSentMs: 60_000, keepsProcess: true },
   // A permit does not expire while there is no leader. It does expire after the process has exited.
   release: { totalMs: 300_000, afterSentMs: 300_000, keepsProcess: false },
-  // The retry of a reservation only finds out its ID, so that it can be given back.
-  reservation: { totalMs: 30_000, afterSentMs: 30_000, keepsProcess: false },
-  // A withdrawal gives up a place in a queue, or gets the response to a turn that has come.
-  withdrawal: { totalMs: 30_000, afterSentMs: 30_000, keepsProcess: false },
 };
 const MAX_PENDING = 10_000;
 /** After an outage, the backlog must leave most of the client's slots to the users' requests. */
@@ -25,15 +23,50 @@ const MAX_CONCURRENT_RETRIES = 32;
 const RETRY_PAUSE_MS = 250;
 const OVERLOAD_PAUSE_MS = 2000;
 const WARNING_INTERVAL_MS = 10_000;
+/** How long a process that has nothing else to do waits for its undos. */
+const EXIT_TIMEOUT_MS = 2000;
 
 type Kind = keyof typeof SCHEDULES;
 
 /** A request that is retried. An attempt may bring its deadline forward. */
-interface Delivery {
-  kind: Kind;
+export interface Delivery {
+  /** An undo has a deadline of its own, and keeps the process running only for EXIT_TIMEOUT_MS. */
+  kind: Kind | "undo";
+  /** Names the request in a warning. */
+  description: string;
   request: Request;
   deadline: number;
-  onResponse?: (body: unknown) => void;
+  /** Returns why the body of a successful response means that the request has had no effect. */
+  findFailure?: (body: Fields) => string | undefined;
+  /** Called once the request has its response, or has been given up. */
+  onEnd?: () => void;
+}
+
+/** The undos of all clusters that are being retried. */
+const pendingUndos = new Set<Promise<void>>();
+let hasDelayedExit = false;
+
+function finishUndos(): void {
+  if (hasDelayedExit) {
+    globalThis.process.off("beforeExit", finishUndos);
+    warn(`exiting before ${pendingUndos.size} undos are done, whose requests may stay charged`);
+  } else {
+    hasDelayedExit = true;
+    void waitFor(Promise.all(pendingUndos), EXIT_TIMEOUT_MS);
+  }
+}
+
+/** Makes a process that has nothing else to do wait a short time for the retries of an undo. */
+function finishBeforeExit(retries: Promise<void>): void {
+  if (!loadBuiltin) return;
+  if (pendingUndos.size === 0) globalThis.process.on("beforeExit", finishUndos);
+  pendingUndos.add(retries);
+  void retries.then(() => {
+    pendingUndos.delete(retries);
+    if (pendingUndos.size > 0) return;
+    globalThis.process.off("beforeExit", finishUndos);
+    hasDelayedExit = false;
+  });
 }
 
 /** The pending retries of one cluster. */
@@ -45,25 +78,41 @@ class Backlog {
 
   constructor(private readonly cluster: Cluster) {}
 
-  /** Returns the promise of the retries, which never fails, or undefined if there will be none. */
-  add(delivery: Delivery, error: unknown): Promise<void> | undefined {
-    if (this.#pending >= MAX_PENDING) return this.#drop(delivery, `${MAX_PENDING} are pending`);
-    if (now() >= delivery.deadline) return this.#drop(delivery, "its time has run out");
+  /**
+   * Retries a request that has failed with error, or has had no attempt if that is undefined. The
+   * result is false if there will be no retry.
+   */
+  add(delivery: Delivery, error: unknown, { waitUntil }: Settings): boolean {
+    const isFull = this.#pending >= MAX_PENDING;
+    if (isFull || now() >= delivery.deadline) {
+      this.end(delivery, isFull ? `${MAX_PENDING} are pending` : "its time has run out");
+      return false;
+    }
     this.#pending++;
-    return this.#retry(delivery, error).finally(() => this.#pending--);
+    const retries = this.#retry(delivery, error).then((failure) => {
+      this.#pending--;
+      this.end(delivery, failure);
+    });
+    if (delivery.kind === "undo") finishBeforeExit(retries);
+    try {
+      waitUntil?.(retries);
+    } catch (failure) {
+      warn(`waitUntil has failed: ${failure}`);
+    }
+    return true;
   }
 
-  async #retry(delivery: Delivery, firstError: unknown): Promise<void> {
-    const { keepsProcess } = SCHEDULES[delivery.kind];
+  /** Returns why the request was given up, if it was. It never fails. */
+  async #retry(delivery: Delivery, firstError: unknown): Promise<string | undefined> {
+    const keepsProcess = delivery.kind !== "undo" && SCHEDULES[delivery.kind].keepsProcess;
     const pauseAfter = (error: unknown) => {
       const isOverload = error instanceof UnavailableError && error.reason === "OVERLOADED";
       const pauseMs = (isOverload ? OVERLOAD_PAUSE_MS : RETRY_PAUSE_MS) * (1 + Math.random() / 2);
       return waitFor(undefined, pauseMs, undefined, keepsProcess);
     };
-    // A withdrawal has had no attempt yet, and must arrive before the request's turn.
-    if (delivery.kind !== "withdrawal") await pauseAfter(firstError);
+    if (firstError !== undefined) await pauseAfter(firstError);
     while (now() < delivery.deadline) {
-      if (this.cluster.isClosed) return;
+      if (this.cluster.isClosed) return undefined;
       if (!this.#slots.tryTake()) {
         await this.#slots.wait(delivery.deadline - now(), undefined, keepsProcess);
         continue;
@@ -71,24 +120,26 @@ class Backlog {
       try {
         const timeoutMs = Math.min(this.cluster.settings.timeoutMs, delivery.deadline - now());
         const request = { ...delivery.request, timeoutMs, signal: undefined };
-        const { body } = await this.cluster.call(request);
-        delivery.onResponse?.(body);
-        return;
+        const { body } = await this.cluster.call<Fields>(request);
+        return delivery.findFailure?.(body);
       } catch (error) {
-        if (!(error instanceof UnavailableError)) return this.#drop(delivery, String(error));
+        if (!(error instanceof UnavailableError)) return String(error);
         await pauseAfter(error);
       } finally {
         this.#slots.free();
       }
     }
-    this.#drop(delivery, "its time has run out");
+    return "its time has run out";
   }
 
-  #drop({ kind }: Delivery, why: string): undefined {
+  /** Ends a delivery, and warns if it has failed. */
+  end({ description, onEnd }: Delivery, failure: string | undefined): void {
+    onEnd?.();
+    if (failure === undefined) return;
     this.#dropped++;
     if (now() - this.#warnedAt < WARNING_INTERVAL_MS) return;
     this.#warnedAt = now();
-    warn(`gave up retrying a ${kind}: ${why} (${this.#dropped} requests given up so far)`);
+    warn(`gave up retrying ${description}: ${failure} (${this.#dropped} requests given up so far)`);
   }
 }
 
@@ -100,27 +151,22 @@ function backlogOf(cluster: Cluster): Backlog {
   return backlog;
 }
 
-/** Repeats a reservation that was first sent at sentAt and got no response, to find out its ID. */
-export function findReservation(
-  settings: Settings,
-  request: Request,
-  sentAt: number,
-  onResponse: (body: unknown) => void,
-): void {
-  const deadline = sentAt + SCHEDULES.reservation.afterSentMs;
-  const delivery: Delivery = { kind: "reservation", request, deadline, onResponse };
-  void backlogOf(clusterOf(settings)).add(delivery, undefined);
+/** Sends a request in the background, and warns if it fails. */
+export function deliverLater(settings: Settings, delivery: Delivery): void {
+  backlogOf(clusterOf(settings)).add(delivery, undefined, settings);
 }
 
-/** Sends the call that gives up the place of a waiting request, in the background. */
-export function withdraw(
-  settings: Settings,
-  request: Request,
-  onResponse: (body: unknown) => void,
-): void {
-  const deadline = now() + SCHEDULES.withdrawal.totalMs;
-  const delivery: Delivery = { kind: "withdrawal", request, deadline, onResponse };
-  void backlogOf(clusterOf(settings)).add(delivery, undefined);
+/** Like deliverLater, but first tries for as long as a call does. It never fails. */
+export async function tryDelivery(settings: Settings, delivery: Delivery): Promise<void> {
+  const cluster = clusterOf(settings);
+  const backlog = backlogOf(cluster);
+  try {
+    const { body } = await cluster.call<Fields>(delivery.request);
+    backlog.end(delivery, delivery.findFailure?.(body));
+  } catch (error) {
+    if (error instanceof UnavailableError) backlog.add(delivery, error, settings);
+    else backlog.end(delivery, String(error));
+  }
 }
 
 /**
@@ -137,22 +183,21 @@ export async function deliver<Body>(
   const onSent = (sentAt: number) => {
     delivery.deadline = Math.min(delivery.deadline, sentAt + afterSentMs);
   };
-  const delivery: Delivery = { kind, request: { ...request, onSent }, deadline: now() + totalMs };
+  const delivery: Delivery = {
+    kind,
+    description: `a ${kind}`,
+    request: { ...request, onSent },
+    deadline: now() + totalMs,
+  };
   try {
     return await cluster.call(delivery.request);
   } catch (error) {
     const isUnavailable = error instanceof UnavailableError;
     const isCancelled = request.signal?.aborted && error === request.signal.reason;
     if (!isUnavailable && !isCancelled) throw error;
-    const retry = backlogOf(cluster).add(delivery, error);
-    if (retry && isUnavailable) {
+    if (backlogOf(cluster).add(delivery, error, settings) && isUnavailable) {
       error.isRetried = true;
       error.message += `; the ${kind} is retried in the background, so do not repeat the call`;
-    }
-    try {
-      if (retry) settings.waitUntil?.(retry);
-    } catch (failure) {
-      warn(`waitUntil has failed: ${failure}`);
     }
     throw error;
   }

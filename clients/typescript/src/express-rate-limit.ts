@@ -1,26 +1,27 @@
 // express-rate-limit with its counts in tkcoord.
 //
 // That middleware tells a store only the key, and compares the count with a limit of its own. A
-// plain store could therefore neither enforce the cluster's decision, nor know whether a request
-// that it is asked to refund was charged. This module binds the store to each request instead.
+// plain store could therefore neither enforce the cluster's decision, nor know which charge
+// it is asked to refund. This module binds the store to each request instead.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { Request, RequestHandler, Response } from "express";
 import * as upstream from "express-rate-limit";
 import { addressKey, normalizeAddress } from "./address.js";
-import { Client } from "./client.js";
+import { Client, checkUndoable } from "./client.js";
 import type { Decision } from "./decision.js";
 import { UnavailableError } from "./errors.js";
 import { handleRefusals } from "./express.js";
-import { evaluate, type PerRequest, requireKey } from "./rule.js";
+import type { Receipt } from "./receipt.js";
+import { evaluate, type PerRequest, requireKey, undoIf } from "./rule.js";
 import { warn, warnOnce } from "./runtime.js";
 import { answerPreflight, isNodePreflight, type Middleware } from "./server-response.js";
 
 /**
  * The options of express-rate-limit, without store. The policy sets the limit and the window:
  * limit can only lower that limit, and windowMs only appears in the headers of a policy without a
- * fixed window. passOnStoreError applies to outages. Refunds and resetKey need applicationRefunds
- * in the policy.
+ * fixed window. passOnStoreError applies to outages. resetKey needs applicationRefunds in the
+ * policy, and so do skipFailedRequests and skipSuccessfulRequests unless it has fixed windows.
  */
 export interface Options extends Partial<Omit<upstream.Options, "store">> {
   /** The name of the policy. */
@@ -41,8 +42,6 @@ interface Hit {
   windowMs: number;
   /** True if the request is a CORS preflight that the option skip has not exempted. */
   isPreflight?: boolean;
-  /** What a refund needs, if the cluster has charged the request. */
-  charge?: { plan?: string; chargedAtMs: number };
 }
 
 /** The middleware's default for windowMs. */
@@ -63,53 +62,83 @@ class TkcoordStore implements upstream.Store {
 
   constructor(
     private readonly client: Client,
-    private readonly policy: string,
-    private readonly plan: Options["plan"],
-    private readonly ownLimit: Options["limit"],
+    private readonly options: Options,
   ) {
-    this.prefix = `${policy}:`;
+    this.prefix = `${options.policy}:`;
   }
 
   async increment(key: string): Promise<upstream.ClientRateLimitInfo> {
     const hit = currentHit();
-    requireKey(this.policy, key);
+    requireKey(this.options.policy, key);
     const ownLimit = await this.#evaluateLimit(hit);
     if (ownLimit < 1) return { totalHits: 1, resetTime: undefined };
-    const plan = await evaluate(this.plan, [hit.req, hit.res]);
-    // A lower limit needs the exact count, which a check that is paid from a lease does not get.
-    const options = { plan, strict: Number.isFinite(ownLimit) || undefined };
-    const decision = await this.client.check(this.policy, key, options);
+    const decision = await this.#check(hit, key, Number.isFinite(ownLimit));
     this.#warnIfLimitsDiffer(ownLimit, decision);
     hit.windowMs = fixedWindowMs(decision) ?? hit.windowMs;
     if (!decision.allowed) {
       hit.limit = Math.min(ownLimit, decision.limit);
       return { totalHits: hit.limit + 1, resetTime: dateIn(decision.retryAfterMs) };
     }
-    if (decision.chargedAtMs) hit.charge = { plan, chargedAtMs: decision.chargedAtMs };
     // After a top-up, more than the limit may remain.
     const limit = Math.max(decision.limit, decision.remaining + 1);
     hit.limit = decision.unenforced ? limit : Math.min(ownLimit, limit);
     return { totalHits: limit - decision.remaining, resetTime: dateIn(decision.resetAfterMs) };
   }
 
-  async decrement(key: string): Promise<void> {
-    const hit = currentHit();
-    const { charge } = hit;
-    hit.charge = undefined;
-    if (charge) await this.client.keys.refund(this.policy, key, 1, charge);
+  /** The middleware never calls this method, because it does not get the options that refund. */
+  decrement(): never {
+    throw new Error("this store refunds only by skipFailedRequests and skipSuccessfulRequests");
   }
 
   async resetKey(key: string): Promise<void> {
-    await this.client.keys.reset(this.policy, key);
+    await this.client.keys.reset(this.options.policy, key);
   }
 
   async get(key: string): Promise<upstream.ClientRateLimitInfo | undefined> {
-    const { used, resetAtMs, nowMs } = await this.client.keys.get(this.policy, key);
+    const { used, resetAtMs, nowMs } = await this.client.keys.get(this.options.policy, key);
     return used > 0 ? { totalHits: used, resetTime: dateIn(resetAtMs - nowMs) } : undefined;
   }
 
+  /** Makes the check of a request, and arranges for its refund. It throws in an outage. */
+  async #check(hit: Hit, key: string, hasOwnLimit: boolean): Promise<Decision> {
+    const { policy, passOnStoreError, skipFailedRequests, skipSuccessfulRequests } = this.options;
+    const options = {
+      plan: await evaluate(this.options.plan, [hit.req, hit.res]),
+      // A lower limit needs the exact count, which a check that is paid from a lease does not get.
+      strict: hasOwnLimit || undefined,
+      // A request that passes in an outage must not be undone.
+      onOutage: passOnStoreError ? ("allow" as const) : undefined,
+    };
+    const { decision, receipt } =
+      skipFailedRequests || skipSuccessfulRequests
+        ? await this.client[checkUndoable](policy, key, options)
+        : { decision: await this.client.check(policy, key, options), receipt: undefined };
+    if (receipt) this.#refundAfterResponse(hit, receipt);
+    const { reason, shadow } = decision;
+    if (!shadow && (reason === "UNAVAILABLE" || reason === "OVERLOADED")) {
+      throw new UnavailableError("the cluster has not decided the request", reason);
+    }
+    return decision;
+  }
+
+  /**
+   * Selects the requests to refund as the middleware would. It would refund none after the end of
+   * the window in its headers, although a longer window or an ended period still has the charge.
+   */
+  #refundAfterResponse({ req, res }: Hit, receipt: Receipt): void {
+    const { requestWasSuccessful = () => res.statusCode < 400 } = this.options;
+    const isDue = async () => {
+      const isSuccess = res.writableEnded && (await requestWasSuccessful(req, res));
+      return Boolean(this.options[isSuccess ? "skipSuccessfulRequests" : "skipFailedRequests"]);
+    };
+    const refund = () => void undoIf(receipt, isDue);
+    if (res.closed) refund();
+    else res.once("close", refund);
+  }
+
   async #evaluateLimit({ req, res }: Hit): Promise<number> {
-    const limit = Number(await evaluate(this.ownLimit ?? Number.POSITIVE_INFINITY, [req, res]));
+    const source = this.options.limit ?? this.options.max ?? Number.POSITIVE_INFINITY;
+    const limit = Number(await evaluate(source, [req, res]));
     if (Number.isNaN(limit)) throw new TypeError("limit must be a number, or return one");
     return limit;
   }
@@ -118,7 +147,7 @@ class TkcoordStore implements upstream.Store {
     if (this.#hasWarned || unenforced || ownLimit === limit || !Number.isFinite(ownLimit)) return;
     this.#hasWarned = true;
     warn(
-      `limit is ${ownLimit}, but the policy ${this.policy} allows ${limit}. It cannot raise that, ` +
+      `limit is ${ownLimit}, but the policy ${this.options.policy} allows ${limit}. It cannot raise that, ` +
         "and lowers it exactly only under a single window. Use the option plan instead.",
     );
   }
@@ -165,10 +194,12 @@ export function rateLimit(options: Options): Limiter {
     limit,
     max,
     passOnStoreError,
+    skipFailedRequests,
+    skipSuccessfulRequests,
     ipv6Subnet,
     ...rest
   } = options;
-  const store = new TkcoordStore(client, policy, plan, limit ?? max);
+  const store = new TkcoordStore(client, options);
   // These checks take a key without a reset time, or with a limit of 0, for a mistake.
   const validate = rest.validate !== false && {
     ...(typeof rest.validate === "object" && rest.validate),

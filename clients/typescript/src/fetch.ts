@@ -56,7 +56,7 @@ export function rateLimit<
     }
     if ("status" in admission) return admission;
     // A user who disconnects may make the handler fail, and must not get its work for free.
-    const refund = (status: number) => (signal.aborted ? null : admission.refund?.(status));
+    const refund = (status?: number) => admission.refund?.(signal.aborted ? undefined : status);
     let response: Result;
     try {
       response = await respond(...args);
@@ -74,8 +74,8 @@ export function rateLimit<
       }
       return undefined as R;
     }
+    await refund(response ? response.status : undefined);
     if (!response) return response as R;
-    await refund(response.status);
     return addLimitHeaders(response, admission.headers ?? {});
   };
 }

@@ -1,9 +1,9 @@
 // What all kinds of middleware have in common.
 
-import { Client } from "./client.js";
+import { Client, checkUndoable } from "./client.js";
 import { type Decision, type OnOutage, throwIfDenied, validateOnOutage } from "./decision.js";
 import { type Key, rejectUnknown } from "./encoding.js";
-import { APIError } from "./errors.js";
+import type { Receipt } from "./receipt.js";
 import { warn, warnOnce } from "./runtime.js";
 import type { Part } from "./schema.js";
 
@@ -22,7 +22,10 @@ export interface RuleOptions<Args extends unknown[]> {
   also?: PerRequest<Part[], Args>;
   /** True for a request that is not limited. */
   skip?: PerRequest<boolean, Args>;
-  /** True for the status of a response whose charge is given back. It needs applicationRefunds. */
+  /**
+   * True for the status of a response whose charge is given back. The status must come within ten
+   * minutes. A policy without fixed windows needs applicationRefunds.
+   */
   refundIf?: (status: number) => boolean | Promise<boolean>;
   /** What a request gets if the cluster cannot decide it. The default is "refuse", with 503. */
   onOutage?: OnOutage;
@@ -34,8 +37,11 @@ export interface RuleOptions<Args extends unknown[]> {
 export interface Admission {
   /** The headers for its response, or undefined if those of an earlier limit stay. */
   headers?: Record<string, string>;
-  /** Refunds if the status calls for that, and may return undefined if not. It never fails. */
-  refund?: (status: number) => Promise<unknown> | undefined;
+  /**
+   * Refunds if the status calls for that, and may return undefined if not. It never fails. It must
+   * be called in any case, with undefined if the charge stands whatever the status is.
+   */
+  refund?: (status: number | undefined) => Promise<unknown> | undefined;
 }
 
 /** Decides a request, or throws a RefusalError. The caller responds to a preflight with 204. */
@@ -71,44 +77,44 @@ export function createRule<Args extends unknown[]>(
     const plan = await evaluate(options.plan, args);
     const also = await evaluate(options.also, args);
     for (const part of also ?? []) requireKey(part.policy, part.key);
-    const decision = await client.check(policy, ownKey, { cost, plan, also, onOutage });
-    throwIfDenied(decision);
-    const headers = decision.unenforced ? undefined : decision.headers;
-    if (!refundIf) return { headers };
-    const parts = [{ policy, key: String(ownKey), cost, plan }, ...(also ?? [])];
-    const refund = (status: number) => {
-      try {
-        const verdict = refundIf(status);
-        if (!verdict) return undefined;
-        return Promise.resolve(verdict).then(
-          (isDue) => isDue && refundParts(client, parts, decision),
-          keepCharge,
-        );
-      } catch (error) {
-        return keepCharge(error);
-      }
-    };
-    return { headers, refund };
+    const request = { cost, plan, also, onOutage };
+    if (!refundIf) return admissionOf(await client.check(policy, ownKey, request));
+    const { decision, receipt } = await client[checkUndoable](policy, ownKey, request);
+    const refund: Admission["refund"] = (status) =>
+      undoIf(receipt, () => status !== undefined && refundIf(status));
+    return { ...admissionOf(decision), refund };
   };
 }
 
-function keepCharge(error: unknown): undefined {
-  warn(`refundIf has failed, so the charge stays: ${error}`);
+/** Converts a decision, or throws its denial. */
+function admissionOf(decision: Decision): Admission {
+  throwIfDenied(decision);
+  return { headers: decision.unenforced ? undefined : decision.headers };
 }
 
-function refundParts(client: Client, parts: Part[], decision: Decision): Promise<unknown> {
-  const refunds = parts.map(async ({ policy, key, cost, plan }, i) => {
-    const { chargedAtMs } = decision.parts?.[i] ?? decision;
-    if (!chargedAtMs) return;
-    try {
-      await client.keys.refund(policy, key, cost ?? 1, { plan, chargedAtMs });
-    } catch (error) {
-      const isForbidden = error instanceof APIError && error.reason === "REFUND_NOT_ALLOWED";
-      const remedy = isForbidden ? "; refundIf needs applicationRefunds: true" : "";
-      warn(`cannot refund a request under the policy ${policy}: ${error}${remedy}`);
+/**
+ * Undoes a check if isDue says so, and otherwise lets its charge stand. It never fails, and returns
+ * undefined if it has ended at once.
+ */
+export function undoIf(
+  receipt: Receipt,
+  isDue: () => boolean | Promise<boolean>,
+): Promise<void> | undefined {
+  const keepAfterFailure = (error: unknown): undefined => {
+    receipt.keep();
+    warn(`the function that selects refunds has failed, so the charge stays: ${error}`);
+  };
+  try {
+    const verdict = isDue();
+    if (verdict) {
+      const end = (isUndone: boolean) => (isUndone ? receipt.undo() : receipt.keep());
+      return Promise.resolve(verdict).then(end, keepAfterFailure);
     }
-  });
-  return Promise.all(refunds);
+    receipt.keep();
+    return undefined;
+  } catch (error) {
+    return keepAfterFailure(error);
+  }
 }
 
 export function evaluate<T, Args extends unknown[]>(

@@ -70,6 +70,8 @@ export interface components {
             policy: string;
             /** @description If true, no leased credits pay for the check, so it gets the cluster's own count. */
             strict?: boolean;
+            /** @description True if the check may be undone after its decision. It needs a request_id or a batch. */
+            undoable?: boolean;
             /**
              * Format: int64
              * @description With 0, the check does not join the queue of a leaky bucket.
@@ -144,6 +146,8 @@ export interface components {
             requestId?: string;
             /** @description If true, no leased credits pay for the check, so it gets the cluster's own count. */
             strict?: boolean;
+            /** @description True if the check may be undone after its decision. It needs a request_id or a batch. */
+            undoable?: boolean;
             /**
              * Format: int64
              * @description The longest wait for a turn. The default is 0, or the policy's maxDelay.
@@ -1563,6 +1567,13 @@ export interface components {
             /** @description The further window to top up instead of the policy's own limit. */
             window?: string;
         };
+        Undone: {
+            /**
+             * @description GIVEN_BACK, KEPT, NOTHING_CHARGED or NOT_FOUND. A retry gets the same outcome.
+             * @example GIVEN_BACK
+             */
+            outcome: string;
+        };
         UnreadPolicy: {
             /** @description The message of the error. */
             error: string;
@@ -1726,6 +1737,7 @@ export type StoredWindowException = components['schemas']['StoredWindowException
 export type TopUp = components['schemas']['TopUp'];
 export type TopUpPage = components['schemas']['TopUpPage'];
 export type TopUpRequest = components['schemas']['TopUpRequest'];
+export type Undone = components['schemas']['Undone'];
 export type UnreadPolicy = components['schemas']['UnreadPolicy'];
 export type UnsetKeyRequest = components['schemas']['UnsetKeyRequest'];
 export type Violation = components['schemas']['Violation'];

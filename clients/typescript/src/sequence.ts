@@ -8,14 +8,14 @@ import { now } from "./waiting.js";
 const MAX_OPEN_BATCHES = 16;
 /** A tree of regions has at most this many levels, and a sequence has an epoch at each. */
 const MAX_EPOCHS = 16;
-/** No call lasts this long, so an edge runtime has dropped the task of an older batch. */
-const MAX_OPEN_MS = 120_000;
+/** For how long a batch stays open at most. The cluster forgets an idle sequence then. */
+export const MAX_BATCH_AGE_MS = 600_000;
 
 interface Sequence {
   readonly id: string;
   epochs: readonly string[];
   lastNumber: number;
-  /** When each batch that may be retried was opened, by its number, in ascending order. */
+  /** When each batch that may be retried or undone was opened, by its number, in ascending order. */
   readonly open: Map<number, number>;
 }
 
@@ -55,7 +55,7 @@ export class Batch {
     return `${this.#header},"positions":[${position}],"checks":[${check}]}`;
   }
 
-  /** Must be called for each check of the batch, when that will not be sent again. */
+  /** Must be called once for each check, when that will be neither sent again nor undone. */
   release(): void {
     if (--this.openChecks === 0) this.sequence.open.delete(this.#number);
   }
@@ -86,9 +86,10 @@ export class Sequences {
 
   /** Returns a new batch for a number of checks. */
   openBatch(size: number): Batch {
+    const openingAt = now();
     for (const sequence of this.#all) {
       for (const [number, openedAt] of sequence.open) {
-        if (now() - openedAt < MAX_OPEN_MS) break;
+        if (openingAt - openedAt < MAX_BATCH_AGE_MS) break;
         sequence.open.delete(number);
       }
       if (sequence.open.size < MAX_OPEN_BATCHES) return new Batch(this.#all, sequence, size);

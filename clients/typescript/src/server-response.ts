@@ -40,11 +40,13 @@ function refundBeforeEnd(res: ServerResponse, refund: NonNullable<Admission["ref
   const socket = res.req?.socket ?? res.socket;
   let isDecided = false;
   let refunding: Promise<unknown> | undefined;
+  // The handler of a user who has disconnected may never end its response.
+  res.once("close", () => isDecided || refund(undefined));
   res.end = (...args: unknown[]) => {
     if (!isDecided) {
       isDecided = true;
       // A user who disconnects may make the handler fail, and must not get its work for free.
-      refunding = res.destroyed || socket?.destroyed ? undefined : refund(res.statusCode);
+      refunding = refund(res.destroyed || socket?.destroyed ? undefined : res.statusCode);
     }
     if (!refunding) return Reflect.apply(end, res, args);
     // The framework must see a complete response, or it would go on to the next handler.

@@ -2,11 +2,13 @@
 
 import { checkOnce } from "./checks.js";
 import { type Cluster, clusterOf, type Request } from "./cluster.js";
+import { noteKeptTurn, noteLostTurn } from "./lost-turns.js";
 import type { Response } from "./node.js";
+import type { Receipt } from "./receipt.js";
 import { randomUUID } from "./runtime.js";
 import type { ReserveResponse, WaitStatus } from "./schema.js";
 import type { Settings } from "./settings.js";
-import { now } from "./waiting.js";
+import { now, waitFor } from "./waiting.js";
 import { Place } from "./waiting-room.js";
 
 /** For how long a node holds a call at most, less a margin for rounding. */
@@ -63,11 +65,21 @@ export class Admission {
   private readonly request: Request;
   /** Whether the request has had a place in a queue. It must not fail open then. */
   hasWaited = false;
+  readonly #policy: string;
   readonly #dropsLateTurns: boolean;
   readonly #isPlainCheck: boolean;
   #graceMs = 0;
 
-  constructor(first: Request, idempotencyKey?: string, maxWaitMs?: number) {
+  /**
+   * @param receipt It stays blank under the caller's own idempotency key, by which the caller may
+   * repeat the request.
+   */
+  constructor(
+    first: Request & { fields: { policy: string } },
+    private readonly receipt: Receipt,
+    idempotencyKey?: string,
+    maxWaitMs?: number,
+  ) {
     if (maxWaitMs !== undefined && !(typeof maxWaitMs === "number" && maxWaitMs >= 0)) {
       throw new TypeError(`got the maxWaitMs ${maxWaitMs}, want a number that is at least 0`);
     }
@@ -75,6 +87,7 @@ export class Admission {
       throw new TypeError("an idempotencyKey must be a string; the client's own retries need none");
     }
     this.request = first;
+    this.#policy = first.fields.policy;
     if (maxWaitMs === 0) Object.assign(first.fields, { waitMs: 0 });
     if (maxWaitMs) first.givesUpAt = now() + Math.min(maxWaitMs, ENDLESS_MS);
     first.idempotencyKey = idempotencyKey;
@@ -88,25 +101,24 @@ export class Admission {
   #identify(): void {
     const requestId = this.request.idempotencyKey ? undefined : randomUUID();
     this.request.fields = { ...this.request.fields, pollMs: 0, requestId };
+    if (!requestId) return;
+    this.request.receipt = this.receipt;
+    this.receipt.request = this.request;
   }
 
-  /**
-   * Returns the final response. The signal ends the wait in the queue. Each turn that has come too
-   * late is passed to onLate.
-   */
-  async run(
-    settings: Settings,
-    signal: AbortSignal | undefined,
-    onLate: (unused: ReserveResponse) => void,
-  ): Promise<Response<ReserveResponse>> {
+  /** Returns the final response. */
+  async run(settings: Settings): Promise<Response<ReserveResponse>> {
     const cluster = clusterOf(settings);
     const { request } = this;
+    const { signal } = request;
     let response = await (this.#isPlainCheck
-      ? checkOnce<ReserveResponse>(cluster, request.fields, signal)
+      ? checkOnce<ReserveResponse>(cluster, request.fields, signal, this.receipt)
       : cluster.call<ReserveResponse>(request));
-    if (!this.#mustWait(cluster, response, onLate)) return response;
-    if (this.#isPlainCheck) this.#identify();
-    request.signal = signal;
+    if (!response.body.wait || !(await this.#mustWait(cluster, response))) return response;
+    if (this.#isPlainCheck) {
+      this.receipt.undoLater(); // The request goes on under a new ID.
+      this.#identify();
+    }
     // The request has its stamp, so it keeps its order even while it waits in this process.
     const givesUpAt = request.givesUpAt ?? 0;
     const place = new Place(settings, request.fields, givesUpAt, response.body.bindingPolicy);
@@ -115,7 +127,7 @@ export class Admission {
         request.isPoll = !(await place.wait(response.body.retryAfterMs, signal));
         request.waitUntil = Math.min(givesUpAt, now() + MAX_POLL_MS);
         response = await cluster.call<ReserveResponse>(request);
-      } while (this.#mustWait(cluster, response, onLate));
+      } while (await this.#mustWait(cluster, response));
       return response;
     } finally {
       place.leave();
@@ -123,17 +135,19 @@ export class Admission {
   }
 
   /** Reports whether the request needs another call after a response, and prepares that. */
-  #mustWait(
-    cluster: Cluster,
-    { body, sentAt }: Response<ReserveResponse>,
-    onLate: (unused: ReserveResponse) => void,
-  ): boolean {
+  async #mustWait(cluster: Cluster, { body, sentAt }: Response<ReserveResponse>): Promise<boolean> {
     const { request } = this;
     if (!body.wait) return false;
-    const { queued, arrivalUs, waitMs, proceedByMs = Infinity } = body.wait;
-    const isLate = observeNodeClock(cluster, body.wait, sentAt) > proceedByMs + this.#graceMs;
-    if (isLate && this.#dropsLateTurns) {
-      onLate(body);
+    const { queued, arrivalUs, waitMs, proceedByMs } = body.wait;
+    const nodeTime = observeNodeClock(cluster, body.wait, sentAt);
+    if (this.#dropsLateTurns && proceedByMs) {
+      if (nodeTime <= proceedByMs + this.#graceMs) {
+        noteKeptTurn();
+        return false;
+      }
+      noteLostTurn(this.#policy, nodeTime - proceedByMs);
+      // The request may need those units for its next turn.
+      await waitFor(this.receipt.undo(), Number.POSITIVE_INFINITY, request.signal);
       this.#identify();
       this.#graceMs = Math.max(FIRST_GRACE_MS, 2 * this.#graceMs);
     } else if (!queued) {
@@ -143,11 +157,5 @@ export class Admission {
     request.fields = { ...request.fields, arrivalUs };
     request.givesUpAt ??= now() + waitMs;
     return true;
-  }
-
-  /** Returns a call that charges nothing, and gets the response to a turn that has come. */
-  createWithdrawal(): Request {
-    const { path, fields, idempotencyKey } = this.request;
-    return { path, fields: { ...fields, waitMs: 0 }, idempotencyKey };
   }
 }

@@ -16,6 +16,7 @@ from tkcoord._background import log, now
 from tkcoord._cluster import Attempt, Cluster
 from tkcoord._errors import Error
 from tkcoord._exchange import IO, Node, Reply
+from tkcoord._receipt import Receipt
 from tkcoord._request import Request, Response, is_result, parse_reply
 from tkcoord._sequence import Batch
 from tkcoord._settings import MAX_TIMEOUT
@@ -42,21 +43,20 @@ _REFUSALS = ("SEQUENCE_EPOCH", "BATCH_REUSED", "EXHAUSTED")
 _encode_json = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
 
 
-async def check_once(cluster: Cluster, io: IO, fields: dict[str, Any]) -> Response:
+async def check_once(
+    cluster: Cluster, io: IO, fields: dict[str, Any], receipt: Receipt
+) -> Response:
     """Decides a check with encoded fields, but does not wait in a queue. It raises like a call."""
     deadline = now() + cluster.timeout
     cluster.checks += 1
     uses_batch = cluster.checks > _CHECKS_WITHOUT_SEQUENCE and now() >= cluster.lacks_room_until
     text, moves = _encode_item(fields) if uses_batch else None, 0
     while text and moves <= _MAX_MOVES:
-        item = _Item(text, deadline)
-        try:
-            response = await _send(cluster, io, item)
-        finally:
-            if item.batch:
-                item.batch.release()
+        item = _Item(text, deadline, receipt)
+        response = await _send(cluster, io, item)
         if not item.refusal:
             return response
+        receipt.undo_later()  # An earlier attempt in that batch may still be on its way.
         deadline = max(item.deadline, now() + min(cluster.timeout, _TIME_AFTER_MOVE))
         moves += 1
         if item.refusal == "EXHAUSTED":
@@ -64,7 +64,7 @@ async def check_once(cluster: Cluster, io: IO, fields: dict[str, Any]) -> Respon
             break
     fields = {**fields, "poll_ms": 0, "request_id": create_request_id()}
     request = Request("/v1/check", fields, repeatable_for=MAX_TIMEOUT, marks_first_attempt=True)
-    request.deadline = deadline
+    request.deadline, request.receipt, receipt.request = deadline, receipt, request
     return await cluster.continue_call(request, io)
 
 
@@ -86,19 +86,22 @@ class _Item:
     """A check in one batch.
 
     Attributes:
-        batch: The batch, once the check is being sent. The check must release it.
+        receipt: It has the batch and the position once the check is being sent.
         attempt: The shared first attempt, as far as it concerns this check.
         refusal: One of _REFUSALS, if that is the check's outcome in this batch.
     """
 
-    __slots__ = ("attempt", "batch", "deadline", "ended", "position", "refusal", "text")
+    __slots__ = ("attempt", "deadline", "ended", "receipt", "refusal", "text")
     ended: asyncio.Future[None]
 
-    def __init__(self, text: str, deadline: float) -> None:
-        self.text, self.deadline, self.position = text, deadline, 0
-        self.batch: Batch | None = None
+    def __init__(self, text: str, deadline: float, receipt: Receipt) -> None:
+        self.text, self.deadline, self.receipt = text, deadline, receipt
         self.attempt: Attempt | None = None
         self.refusal: str | None = None
+
+    def join(self, batch: Batch, position: int) -> None:
+        """Gives the check its place in a batch, which its receipt must release."""
+        self.receipt.batch, self.receipt.position, self.receipt.text = batch, position, self.text
 
     def read_result(self, result: dict[str, Any], node_state: str, sent_at: float) -> Response:
         """Returns the response that /v1/check would have sent, and takes note of a refusal."""
@@ -106,13 +109,13 @@ class _Item:
         if decision := result.get("decision"):
             status = 200 if decision["allowed"] else 429
             return Response(status, headers, decision, node_state, sent_at)
-        problem = result["problem"]
-        if self.batch and problem["reason"] in _REFUSALS:
+        problem, batch = result["problem"], self.receipt.batch
+        if batch and problem["reason"] in _REFUSALS:
             self.refusal = problem["reason"]
             if self.refusal == "SEQUENCE_EPOCH":
-                self.batch.note_epoch(result)
+                batch.note_epoch(result)
             elif self.refusal == "BATCH_REUSED":
-                self.batch.abandon_sequence()
+                batch.abandon_sequence()
         return Response(problem["status"], headers, problem, node_state, sent_at)
 
 
@@ -130,14 +133,16 @@ class _ItemRequest(Request):
     def __init__(self, cluster: Cluster, item: _Item) -> None:
         super().__init__("/v1/checks", {}, repeatable_for=MAX_TIMEOUT)
         self._sequences, self._item, self.deadline = cluster.sequences, item, item.deadline
+        self.receipt = item.receipt
 
     def begin_attempt(self, instant: float) -> bytes:
         super().begin_attempt(instant)
         item = self._item
-        if item.batch:
-            return item.batch.encode_retry(item.position, item.text)
-        item.batch = self._sequences.open_batch(1)
-        return item.batch.encode_first_attempt([item.text])
+        if item.receipt.batch:
+            return item.receipt.batch.encode_retry(item.receipt.position, item.text)
+        batch = self._sequences.open_batch(1)
+        item.join(batch, 0)
+        return batch.encode_first_attempt([item.text])
 
     def read_reply(self, reply: Reply, sent_at: float) -> Response:
         last_line = reply.body.rstrip().rpartition(b"\n")[2]
@@ -302,7 +307,8 @@ class _SharedRequest(Request):
         self.items = self._batcher.take_items(self)
         batch = self._batcher.cluster.sequences.open_batch(len(self.items))
         for position, item in enumerate(self.items):
-            item.batch, item.position = batch, position
+            item.join(batch, position)
+            item.receipt.note_attempt(instant)
         return batch.encode_first_attempt([item.text for item in self.items])
 
     def _read_line(self, node: Node, line: bytes) -> None:
@@ -320,6 +326,8 @@ class _SharedRequest(Request):
     def _end_item(self, item: _Item, attempt: Attempt | None) -> None:
         if not item.ended.done():
             item.attempt = attempt
+            if attempt and attempt.response:
+                item.receipt.note_response(attempt.response)
             # A blocked event loop has extended the deadline of this request.
             item.deadline = max(item.deadline, self.deadline)
             item.ended.set_result(None)

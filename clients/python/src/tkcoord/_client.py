@@ -12,19 +12,14 @@ from tkcoord._background import now
 from tkcoord._cluster import find_cluster, local_counts
 from tkcoord._decision import Decision, Reservation
 from tkcoord._encoding import Key, decode, to_ms
-from tkcoord._errors import APIError, Error, UnavailableError
+from tkcoord._errors import UnavailableError
 from tkcoord._exchange import IO
 from tkcoord._keys import AsyncKeys
 from tkcoord._local_limit import LocalLimit, OnOutage, validate_on_outage
 from tkcoord._permit import Permit, PermitResource
+from tkcoord._receipt import Receipt
 from tkcoord._request import Request, Response
-from tkcoord._reservation import (
-    ReservationResource,
-    give_back,
-    give_back_unanswered,
-    keep_permits,
-    settle,
-)
+from tkcoord._reservation import ReservationResource, give_back, keep_permits, settle
 from tkcoord._resource import AsyncBlock
 from tkcoord._settings import MAX_TIMEOUT, ClientOptions, resolve_settings
 from tkcoord._turn import Admission
@@ -100,21 +95,18 @@ class AsyncClient:
     ) -> Decision:
         """Charges cost units to a key if they fit. A denial is a result, and charges nothing.
 
-        The client's retries count once, unless leased credits have paid for the first attempt.
+        The client's retries count once, unless leased credits have paid for the first attempt. If
+        the call fails or is cancelled after the cluster may have charged it, it is undone in the
+        background, unless on_outage has allowed it or it has an idempotency_key.
 
         With max_wait, a request that does not fit first waits for its turn, as in wait(). The
         default is the maxDelay of a leaky bucket, and 0 under all other strategies.
         """
         fields = {"policy": policy, "key": key, "cost": cost, "max_wait": max_wait, **options}
-        admission, on_outage = _prepare_admission("/v1/check", fields)
-        try:
-            return await self._admit(Decision, admission, on_outage)
-        except BaseException as error:
-            # A proxy may keep its connection to the node open after the caller has left. The
-            # request would then stay in the queue, and be charged at its turn.
-            if admission.has_waited and not isinstance(error, Error):
-                admission.withdraw(find_cluster(self._settings))
-            raise
+        admission, on_outage = self._prepare_admission("/v1/check", fields)
+        decision = await self._admit(Decision, admission, on_outage)
+        admission.receipt.keep()
+        return decision
 
     async def wait(
         self,
@@ -128,9 +120,9 @@ class AsyncClient:
         """Waits for the request's turn in a queue at the cluster, and charges it then.
 
         Callers are served in order of arrival, and one that is cancelled before its turn costs
-        nothing. If this process learns of its turn too late, the turn is lost and the request
-        waits again. That is a second charge, so it happens neither with an idempotency_key of the
-        caller, nor under a balance or a policy with `then`, `billingPeriods` or a journal.
+        nothing. If this process learns of its turn too late, it gives that turn back to fixed
+        windows and balances, and waits again. The other strategies keep the lost turn. A request
+        with an idempotency_key keeps even a late turn.
 
         Raises:
             DeniedError: The request cannot be allowed within max_wait seconds, which may be
@@ -224,23 +216,18 @@ class AsyncClient:
         fields: dict[str, Any] = {"policy": policy, "key": key, "cost": cost, **options}
         fields["ttl_ms"] = to_ms(fields.pop("ttl", None))
         fields["permit_ttl_ms"] = to_ms(fields.pop("permit_ttl", None))
-        admission, on_outage = _prepare_admission("/v1/reservations", fields)
+        admission, on_outage = self._prepare_admission("/v1/reservations", fields)
         cluster, sent_at = find_cluster(self._settings), now()
+        reservation = await self._admit(Reservation, admission, on_outage)
+        allows_outage = on_outage != "refuse"
         try:
-            reservation = await self._admit(Reservation, admission, on_outage)
-        except BaseException as error:
-            # A reservation whose response was lost would be charged at its TTL.
-            if request := _find_unanswered(admission, error):
-                give_back_unanswered(cluster, request)
-            raise
-        try:
-            allows_outage = on_outage != "refuse"
             await keep_permits(cluster, self._io, reservation, fields, sent_at, allows_outage)
         except BaseException as error:
-            give_back(cluster, reservation.id, fields)
             # A request that may have waited must not fail open.
-            if reservation.wait or not isinstance(error, UnavailableError):
+            if reservation.wait or not allows_outage or not isinstance(error, UnavailableError):
+                admission.receipt.undo_later()
                 raise
+            give_back(cluster, reservation.id, fields)  # Nobody will settle the estimates.
             return _decide_in_outage(Reservation, admission.fields, on_outage, error)
         return reservation
 
@@ -313,38 +300,37 @@ class AsyncClient:
         client._io, client.keys = io, AsyncKeys(self._settings, io)
         return client
 
+    async def _check_undoable(self, fields: dict[str, Any]) -> tuple[Decision, Receipt]:
+        """Like check() with the given arguments. The caller must keep or undo the receipt."""
+        admission, on_outage = self._prepare_admission("/v1/check", {**fields, "undoable": True})
+        return await self._admit(Decision, admission, on_outage), admission.receipt
+
+    def _prepare_admission(self, path: str, fields: dict[str, Any]) -> tuple[Admission, OnOutage]:
+        """Returns the admission for a check or a reservation. It takes the client's options out."""
+        on_outage, max_wait = fields.pop("on_outage", "refuse"), fields.pop("max_wait", None)
+        validate_on_outage(on_outage)
+        if max_wait and on_outage != "refuse":
+            raise ValueError("max_wait takes no on_outage, which would release all waiters at once")
+        cluster, idempotency_key = find_cluster(self._settings), fields.pop("idempotency_key", None)
+        return Admission(cluster, path, fields, idempotency_key, max_wait), on_outage
+
     async def _admit[D: Decision](
         self, model: type[D], admission: Admission, on_outage: OnOutage
     ) -> D:
+        """Returns the decision. The receipt is blank afterwards, unless the cluster has allowed."""
+        decision = None
         try:
-            response = await admission.run(find_cluster(self._settings), self._io)
+            decision = _decode_decision(model, admission.fields, await admission.run(self._io))
         except UnavailableError as error:
             if admission.has_waited:
                 raise
-            return _decide_in_outage(model, admission.fields, on_outage, error)
-        return _decode_decision(model, admission.fields, response)
-
-
-def _prepare_admission(path: str, fields: dict[str, Any]) -> tuple[Admission, OnOutage]:
-    """Returns the admission for a check or a reservation. It takes the client's options out."""
-    on_outage, max_wait = fields.pop("on_outage", "refuse"), fields.pop("max_wait", None)
-    validate_on_outage(on_outage)
-    if max_wait and on_outage != "refuse":
-        raise ValueError("max_wait takes no on_outage, which would release all waiters at once")
-    idempotency_key = fields.pop("idempotency_key", None)
-    return Admission(path, fields, idempotency_key, max_wait), on_outage
-
-
-def _find_unanswered(admission: Admission, error: BaseException) -> Request | None:
-    """Returns the call that gets the ID of a reservation which may be open in spite of error."""
-    if admission.has_waited:
-        return None if isinstance(error, APIError) else admission.create_withdrawal()
-    is_cancelled = not isinstance(error, Error)
-    is_lost = isinstance(error, UnavailableError) and error.reason == "UNAVAILABLE"
-    # In an outage, a retry may be the first attempt that arrives, and must not charge a final part.
-    fields = admission.fields
-    has_final_part = any(part.get("final") for part in [fields, *fields.get("also", ())])
-    return admission.request if is_cancelled or (is_lost and not has_final_part) else None
+            decision = _decide_in_outage(model, admission.fields, on_outage, error)
+            if decision.allowed:
+                admission.receipt.keep()
+        finally:
+            if not decision:
+                admission.receipt.undo_later()
+        return decision
 
 
 def _decode_decision[D: Decision](model: type[D], fields: dict[str, Any], response: Response) -> D:

@@ -8,7 +8,6 @@ import os
 import random
 import time
 from collections import defaultdict
-from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -26,6 +25,7 @@ from tkcoord._exchange import (
     run_blocking,
 )
 from tkcoord._local_limit import LocalCounts
+from tkcoord._lost_turns import LostTurns
 from tkcoord._node_clock import NodeClock
 from tkcoord._nodes import Nodes
 from tkcoord._request import Request, Response, create_api_error
@@ -155,6 +155,8 @@ class _Call:
             poll_interval,
             functools.partial(request.on_line, node) if request.on_line else None,
         )
+        if request.receipt:
+            request.receipt.note_attempt(sent_at)
         try:
             response = request.read_reply(await io.exchange(node, exchange), sent_at)
         except AbandonedError:
@@ -165,6 +167,8 @@ class _Call:
             node.note_broken(error)
             return None
         nodes.record_response(node, response)
+        if request.receipt:
+            request.receipt.note_response(response)
         return response
 
     def _plan_retry(self, node: Node, response: Response | None) -> float:
@@ -253,6 +257,7 @@ class Cluster:
 
     def __init__(self, settings: Settings) -> None:
         self.nodes, self.node_clock = Nodes(settings), NodeClock()
+        self.lost_turns = LostTurns()
         self.timer, self.renewals = Timer(), Workers(_RENEWAL_THREADS)
         self.leases: WeakValueDictionary[str, Lease] = WeakValueDictionary()
         self.undelivered: set[Request] = set()
@@ -344,24 +349,17 @@ class Cluster:
             self.deliver_later(request, action, seconds)
             raise
 
-    def deliver_later(
-        self,
-        request: Request,
-        action: str,
-        seconds: float,
-        then: Callable[[Response], object] | None = None,
-    ) -> bool:
-        """Sends a request in the background, for up to seconds, and passes the response to then.
+    def deliver_later(self, request: Request, action: str, seconds: float) -> bool:
+        """Sends a request in the background, for up to seconds, and then calls Request.finish.
 
         A failure is logged as "cannot ACTION". The result is False if the request is not sent.
         """
         request.set_timeout(seconds)
 
         def retry() -> None:
+            response = None
             try:
                 response = self.call_in_background(request)
-                if then:
-                    then(response)
             except Error as error:
                 retry_at = now() + _MAX_BACKOFF
                 is_transient = isinstance(error, UnavailableError) and not self.nodes.is_closed
@@ -370,18 +368,20 @@ class Cluster:
                     return
                 if not self.nodes.is_closed:
                     log.warning("tkcoord: cannot %s: %s", action, describe(error))
+            request.finish(response)
             self.undelivered.discard(request)
 
         if now() >= request.deadline:
             log.warning("tkcoord: cannot %s: it is too late for a retry", action)
-            return False
-        if len(self.undelivered) >= _MAX_UNDELIVERED:
+        elif len(self.undelivered) >= _MAX_UNDELIVERED:
             self.warn("cannot %s: %d other requests wait for a retry", action, _MAX_UNDELIVERED)
-            return False
-        _register_exit_of_worker(os.getpid())
-        self.undelivered.add(request)
-        self._retries.submit(retry)
-        return True
+        else:
+            _register_exit_of_worker(os.getpid())
+            self.undelivered.add(request)
+            self._retries.submit(retry)
+            return True
+        request.finish(None)
+        return False
 
     def warn(self, template: str, *values: object) -> None:
         """Logs a warning, unless one with the same template was logged a short time ago."""
@@ -420,7 +420,7 @@ def _finish_deliveries() -> None:
     while (left := sum(len(cluster.undelivered) for cluster in clusters)) and now() < deadline:
         time.sleep(0.01)
     if left:
-        log.warning("tkcoord: exiting before %d debits, settlements or releases are done", left)
+        log.warning("tkcoord: exiting before %d debits, settlements, undos or releases end", left)
 
 
 @functools.cache

@@ -5,7 +5,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from tkcoord._background import now
@@ -13,6 +13,9 @@ from tkcoord._encoding import encode
 from tkcoord._errors import APIError
 from tkcoord._exchange import Node, Reply
 from tkcoord.models import Problem
+
+if TYPE_CHECKING:
+    from tkcoord._receipt import Receipt
 
 # The largest body of any request but a batch, in bytes.
 _MAX_BODY = 128 << 10
@@ -36,6 +39,7 @@ class Request:
         first_sent_at: When the first attempt began, after which the request may have taken effect.
         is_background: Whether no caller waits for the request, so that an outage does not end it.
         on_line: Unless it is None, it gets each line of a successful response as that arrives.
+        receipt: Unless it is None, it is told of each attempt and each response.
     """
 
     def __init__(
@@ -50,6 +54,7 @@ class Request:
         gives_up_at: float | None = None,
         repeatable_for: float = math.inf,
         marks_first_attempt: bool = False,
+        body: bytes | None = None,
     ) -> None:
         self.method, self.target, self.fields = method, path, encode(fields)
         self.wait_until, self.repeatable_for = wait_until, repeatable_for
@@ -60,6 +65,7 @@ class Request:
         self.headers: dict[str, str] = {}
         self._body: bytes | None = None
         self.on_line: Callable[[Node, bytes], None] | None = None
+        self.receipt: Receipt | None = None
         self._marks_first_attempt, self._stalls = marks_first_attempt, 0
         if idempotency_key:
             if not re.fullmatch(r"[ -~]+", idempotency_key):
@@ -69,7 +75,7 @@ class Request:
             self.target += "?" + _to_query(self.fields)
             return
         self.headers["Content-Type"] = "application/json"
-        self._body = json.dumps(self.fields).encode()
+        self._body = body or json.dumps(self.fields).encode()
         # A node may reset the connection of a huge request, which would look like an outage.
         if len(self._body) > _MAX_BODY and "changes" not in fields:
             raise create_api_error(413, "TOO_LARGE", f"the request has more than {_MAX_BODY} bytes")
@@ -124,6 +130,9 @@ class Request:
     def is_answered_by(self, response: Response) -> bool:
         """Reports whether a response ends the call."""
         return is_result(response)
+
+    def finish(self, response: Response | None) -> None:
+        """Is called once a request in the background has its response, or has been given up."""
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ from tkcoord._encoding import decode
 from tkcoord._errors import APIError, Error, UnavailableError, describe
 from tkcoord._exchange import IO
 from tkcoord._lease import MAX_LATE_GRANTS, Lease
-from tkcoord._request import Request, Response
+from tkcoord._request import Request
 from tkcoord._resource import Resource
 from tkcoord.models import Settlement
 
@@ -93,16 +93,6 @@ def give_back(cluster: Cluster, reservation_id: str | None, fields: Mapping[str,
         costs = [part.get("cost", 1) if part.get("final") else 0 for part in parts]
         settlement = _create_settlement(reservation_id, costs)
         cluster.deliver_later(settlement, _GIVE_BACK, _SETTLEMENT_TIMEOUT)
-
-
-def give_back_unanswered(cluster: Cluster, opening: Request) -> None:
-    """Like give_back, if the caller has left before the response. A retry gets the same ID."""
-
-    def give_back_opened(response: Response) -> None:
-        give_back(cluster, response.body.get("id"), opening.fields)
-
-    if opening.first_sent_at is not None:
-        cluster.deliver_later(opening, _GIVE_BACK, _SETTLEMENT_TIMEOUT, give_back_opened)
 
 
 class ReservationResource(Resource[Reservation]):

@@ -5,7 +5,7 @@ import contextlib
 import inspect
 import itertools
 import json
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
@@ -14,6 +14,7 @@ from typing import Protocol, Self
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import ConfigError, RefusalError
 from tkcoord._exchange import IO, run_blocking
+from tkcoord._receipt import Receipt
 
 type Headers = list[tuple[str, str]]
 
@@ -80,11 +81,10 @@ class ResponseScope:
     """The limits of one request.
 
     The middleware calls begin_body when the handler has returned, refund_for before it sends the
-    status, and end after the body.
+    status, and end after the body. If it sends no status, it calls keep_charges.
 
     Attributes:
         limit_headers: The headers of the innermost limit that has allowed the request.
-        refunds: Each function gets the status of the response, and gives a charge back if it must.
         admissions: The permits and reservations that are being requested.
         last_refusal: The last refusal of a permit or a reservation.
         replacement: A refusal whose standard response must replace the framework's own.
@@ -99,7 +99,7 @@ class ResponseScope:
 
     def __init__(self) -> None:
         self.limit_headers: Mapping[str, str] = {}
-        self.refunds: list[Callable[[int, IO], Awaitable[None]]] = []
+        self._refunds: list[tuple[Callable[[int], bool], Receipt]] = []
         self.resources: list[_Resource] = []
         self.admissions: list[str] = []
         self.last_refusal: RefusalError | None = None
@@ -173,10 +173,24 @@ class ResponseScope:
             return headers
         return [*headers, *self.limit_headers.items()]
 
+    def add_refund(self, refund_if: Callable[[int], bool], receipt: Receipt) -> None:
+        """Makes refund_for undo a check if refund_if selects the status of the response."""
+        self._refunds.append((refund_if, receipt))
+
     async def refund_for(self, status: int, io: IO) -> None:
         """Gives back the charges that a response with this status must not cost."""
-        while self.refunds:
-            await self.refunds.pop()(status, io)
+        while self._refunds:
+            refund_if, receipt = self._refunds.pop()
+            try:
+                if refund_if(status):
+                    await receipt.undo(io)
+            finally:
+                receipt.keep()
+
+    def keep_charges(self) -> None:
+        """Lets all charges stand, whatever the status of the response will be."""
+        while self._refunds:
+            self._refunds.pop()[1].keep()
 
     def raise_if_lost(self) -> None:
         """Raises PermitLostError if the body must break off."""

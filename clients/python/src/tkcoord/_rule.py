@@ -9,9 +9,8 @@ from tkcoord._background import log
 from tkcoord._blocking import Client
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._client import AsyncClient
-from tkcoord._decision import Decision
 from tkcoord._encoding import require_list
-from tkcoord._errors import APIError, ConfigError, Error, RefusalError, describe
+from tkcoord._errors import ConfigError, RefusalError
 from tkcoord._exchange import IO
 from tkcoord._local_limit import OnOutage, validate_on_outage
 from tkcoord._response import current_scope
@@ -34,7 +33,8 @@ class RuleOptions(TypedDict, total=False):
     refund_if: Callable[[int], bool]
     """Gets the status of the response, and returns True to give the charge back.
 
-    The policy must have applicationRefunds, and the request must have passed a RefusalMiddleware.
+    The request must have passed a RefusalMiddleware. A policy without fixed windows needs
+    applicationRefunds. The status must come within ten minutes.
     """
     on_outage: OnOutage
     """What happens to a request that the cluster cannot decide. By default, it gets 503."""
@@ -129,31 +129,15 @@ class Rule:
         scope = current_scope.get()
         if self._refund_if and scope is None:
             raise ConfigError("refund_if needs RefusalMiddleware in front of the rate limit")
-        decision = await self._clients[io].check(self._policy, on_outage=self._on_outage, **fields)
-        decision.raise_for_denial()
+        client = self._clients[io]
         if self._refund_if and scope:
-            scope.refunds.append(functools.partial(self._refund, parts, decision))
+            arguments = {"policy": self._policy, "on_outage": self._on_outage, **fields}
+            decision, receipt = await client._check_undoable(arguments)
+            scope.add_refund(functools.partial(_evaluate, "refund_if", self._refund_if), receipt)
+        else:
+            decision = await client.check(self._policy, on_outage=self._on_outage, **fields)
+        decision.raise_for_denial()
         return decision.headers
-
-    async def _refund(
-        self, parts: Sequence[Mapping[str, Any]], decision: Decision, status: int, io: IO
-    ) -> None:
-        if not _evaluate("refund_if", self._refund_if, status):
-            return
-        outcomes: Sequence[Any] = decision.parts or [decision]
-        for part, outcome in zip(parts, outcomes, strict=False):
-            cost, charged_at = part.get("cost", 1), outcome.charged_at_ms
-            if not charged_at or not cost:
-                continue
-            charge: dict[str, Any] = {"plan": part.get("plan"), "charged_at_ms": charged_at}
-            try:
-                await self._clients[io].keys.refund(part["policy"], part["key"], cost, **charge)
-            except Error as error:
-                is_forbidden = isinstance(error, APIError) and error.reason == "REFUND_NOT_ALLOWED"
-                remedy = "; refund_if needs applicationRefunds: true" if is_forbidden else ""
-                log.error(
-                    "tkcoord: cannot refund under %s: %s%s", part["policy"], describe(error), remedy
-                )
 
 
 def _evaluate(name: str, source: Any, argument: object) -> Any:

@@ -8,6 +8,11 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from tkcoord._background import now
+
+MAX_BATCH_AGE = 600.0
+"""For how many seconds a batch stays open at most. The cluster forgets an idle sequence then."""
+
 # Each check of a batch repeats the list of the open batches in the cluster's log.
 _MAX_OPEN_BATCHES = 16
 # A tree of regions has at most this many levels, and a sequence has an epoch at each.
@@ -19,8 +24,17 @@ class _Sequence:
         self.id = os.urandom(16).hex()
         self.epochs: tuple[str, ...] = ()
         self.last_number = 0
-        self.open: list[int] = []  # The numbers of the batches that may be retried, ascending.
+        # When each batch was opened that may be retried or undone, by ascending numbers.
+        self.open: dict[int, float] = {}
         self.vacancy = [None]  # Taking this element locks the sequence without waiting.
+
+    def has_room(self) -> bool:
+        """Reports whether the sequence takes another batch, and closes those that are too old."""
+        if len(self.open) >= _MAX_OPEN_BATCHES:
+            for number, opened_at in self.open.copy().items():
+                if now() - opened_at >= MAX_BATCH_AGE:
+                    self.open.pop(number, None)
+        return len(self.open) < _MAX_OPEN_BATCHES
 
 
 class Batch:
@@ -37,12 +51,12 @@ class Batch:
             "epochs": self._epochs,
             "number": self._number,
             "nonce": nonce,
-            "unacknowledged": sequence.open.copy(),
+            "unacknowledged": list(sequence.open.copy()),
         }
         self._header = json.dumps(header).removesuffix("}")
-        self._open_checks = size
+        self._open_checks = [None] * size  # Unlike a number, a list can be shared by threads.
         if size > 0:
-            sequence.open.append(self._number)
+            sequence.open[self._number] = now()
 
     def encode_first_attempt(self, checks: Iterable[str]) -> bytes:
         """Returns the body for the checks, which are JSON texts."""
@@ -53,10 +67,10 @@ class Batch:
         return f'{self._header}, "positions": [{position}], "checks": [{check}]}}'.encode()
 
     def release(self) -> None:
-        """Must be called for each check of the batch, when that will not be sent again."""
-        self._open_checks -= 1
-        if self._open_checks == 0:
-            self._sequence.open.remove(self._number)
+        """Must be called once for each check, when that will be neither sent again nor undone."""
+        self._open_checks.pop()
+        if not self._open_checks:
+            self._sequence.open.pop(self._number, None)
 
     def note_epoch(self, result: Mapping[str, Any]) -> None:
         """Gives later batches the epoch in a result, unless they already have a newer one."""
@@ -86,13 +100,13 @@ class Sequences:
         self._all: list[_Sequence] = []
 
     def open_batch(self, size: int) -> Batch:
-        """Returns a new batch for a number of checks. One thread may use it at a time."""
+        """Returns a new batch for a number of checks."""
         # Unlike the module random, the kernel gives the clones of a machine different bytes. The
         # call lets other threads run, so it must not happen while a sequence is locked.
         nonce = int.from_bytes(os.urandom(6))
         while True:
             for sequence in self._all.copy():
-                if len(sequence.open) >= _MAX_OPEN_BATCHES:
+                if not sequence.has_room():
                     continue
                 try:
                     sequence.vacancy.pop()

@@ -64,6 +64,7 @@ class RefusalMiddleware:
         finally:
             response.cancel_timer()
             current_scope.reset(token)
+            limits.keep_charges()
             await limits.end(
                 ASYNC_IO, has_failed=response.has_user_left or not response.is_complete
             )
@@ -134,7 +135,7 @@ class _Response:
         # Middleware may complete the response of a user who has left, as if nothing had happened.
         if message["type"] == "http.disconnect" and not self.is_complete:
             self.has_user_left = True
-            self.limits.refunds.clear()  # A user must not earn a refund by leaving.
+            self.limits.keep_charges()  # A user must not earn a refund by leaving.
         return message
 
     async def send(self, message: Message) -> None:

@@ -126,6 +126,7 @@ class RefusalMiddleware:
             if refusal is None:
                 if isinstance(error, Exception):
                     await limits.refund_for(500, self._io)
+                limits.keep_charges()
                 raise
             response = _refuse(refusal, response)
         await limits.refund_for(response.status_code, self._io)

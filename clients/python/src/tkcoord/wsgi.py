@@ -61,6 +61,7 @@ class RefusalMiddleware:
                     run_blocking(
                         limits.refund_for(refusal.status_code if refusal else 500, BLOCKING_IO)
                     )
+                limits.keep_charges()
             if refusal is None:
                 raise
         headers, body = render_refusal(refusal, response.headers)
