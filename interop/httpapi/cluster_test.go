@@ -89,6 +89,21 @@ func startCluster(t *testing.T, withTLS bool, nodeFlags ...string) *cluster {
 }
 
 func startNodes(t *testing.T, nodes int, withTLS bool, nodeFlags ...string) *cluster {
+	return startBelow(t, nil, nodes, withTLS, nodeFlags)
+}
+
+// startRegion starts a region of c, which must have TLS, and waits until the region has the policies of c.
+func (c *cluster) startRegion(t *testing.T, nodes int) *cluster {
+	check(t, c.Run(t.Context(), "region", "add", "eu"))
+	region := startBelow(t, c, nodes, true, []string{"--parent=" + strings.Join(c.Addresses(), ",")})
+	await(t, "the region has joined", func() bool {
+		return region.get(t, region.api[0], "/v1/key?policy=units&key=k", operatorToken, nil) == http.StatusOK
+	})
+	return region
+}
+
+// startBelow starts the root if parent is nil, and otherwise the region eu. NODE in a flag stands for the name of each node.
+func startBelow(t *testing.T, parent *cluster, nodes int, withTLS bool, nodeFlags []string) *cluster {
 	dir, binary := t.TempDir(), *program
 	if binary == "" {
 		binary = filepath.Join(dir, "tkcoord")
@@ -96,13 +111,21 @@ func startNodes(t *testing.T, nodes int, withTLS bool, nodeFlags ...string) *clu
 	}
 	c := &cluster{binary: binary, dir: dir}
 	cfg := local.Config{Binary: binary, Dir: dir, Name: "http", Nodes: nodes, Policies: write(t, dir, "policies.yaml", policies)}
+	if parent != nil {
+		cfg.Name, cfg.Policies = "eu", ""
+	}
 	cfg.ClientFlags = []string{"--token-file=" + write(t, dir, "token", operatorToken)}
 	security := func(string) []string { return []string{"--callers=" + write(t, dir, "callers.yaml", callers)} }
 	if withTLS {
 		c.tlsDir = filepath.Join(dir, "tls")
-		run(t, dir, binary, "cert", "ca", "--dir=tls")
-		run(t, dir, binary, "cert", "client", "proxy", "--dir=tls", "--cluster=http")
-		run(t, dir, binary, "cert", "operator", "ops", "--dir=tls", "--cluster=http")
+		if parent == nil {
+			run(t, dir, binary, "cert", "ca", "--dir=tls")
+		} else {
+			run(t, dir, "mkdir", "tls")
+			run(t, parent.tlsDir, "cp", "ca.pem", "ca-key.pem", c.tlsDir)
+		}
+		run(t, dir, binary, "cert", "client", "proxy", "--dir=tls", "--cluster="+cfg.Name)
+		run(t, dir, binary, "cert", "operator", "ops", "--dir=tls", "--cluster="+cfg.Name)
 		for _, suffix := range []string{".pem", "-key.pem"} {
 			check(t, os.Rename(filepath.Join(c.tlsDir, "client-proxy"+suffix), filepath.Join(c.tlsDir, "proxy"+suffix)))
 		}
@@ -111,14 +134,17 @@ func startNodes(t *testing.T, nodes int, withTLS bool, nodeFlags ...string) *clu
 		}
 		cfg.ClientFlags = files("client-ops")
 		security = func(node string) []string {
-			run(t, dir, binary, "cert", "node", node, "--dir=tls", "--cluster=http", "--host=127.0.0.1")
+			run(t, dir, binary, "cert", "node", node, "--dir=tls", "--cluster="+cfg.Name, "--host=127.0.0.1")
 			return append(files("node-"+node), "--callers="+write(t, dir, "callers.yaml", callers),
 				"--tls-deny-list="+write(t, dir, "denied-by-"+node, ""))
 		}
 	}
 	cfg.NodeSettings = func(node string) (flags, env []string) {
 		c.api = append(c.api, freeAddress(t))
-		return append(slices.Concat(security(node), nodeFlags), "--api="+c.api[len(c.api)-1]), nil
+		for _, flag := range nodeFlags {
+			flags = append(flags, strings.ReplaceAll(flag, "NODE", node))
+		}
+		return append(slices.Concat(security(node), flags), "--api="+c.api[len(c.api)-1]), nil
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 	defer cancel()

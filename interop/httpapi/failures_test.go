@@ -54,6 +54,7 @@ func TestClientFailures(t *testing.T) {
 		// The nodes fail open, which must not override an application's choice.
 		t.Run(scenario.name, func(t *testing.T) { scenario.run(t, startCluster(t, true, "--fail=open")) })
 	}
+	t.Run("invoice", testInvoices)
 	t.Run("only node restarted", func(t *testing.T) {
 		c := startNodes(t, 1, true)
 		testOnlyNodeRestarted(t, c, func() error { return c.Nodes[0].Stop(t.Context()) })

@@ -13,7 +13,7 @@ import uuid
 from urllib.parse import urlsplit
 
 import uvicorn
-from fastapi import FastAPI
+from fastapi import FastAPI, Response
 
 import tkcoord
 from tkcoord.asgi import RefusalMiddleware
@@ -49,9 +49,26 @@ async def work_async(url: str, wait_ms: int) -> None:
             await async_client.pause("partner", "our-account", retry_after)
 
 
+def get_key(key: str) -> str:
+    return key
+
+
+def get_cost(cost: int) -> int:
+    return cost
+
+
+refunding = rate_limit("paid", key=get_key, cost=get_cost, refund_if=lambda status: status >= 500)
+
+
+@blocking_app.get("/sell-or-refund", dependencies=[refunding])
+@async_app.get("/sell-or-refund", dependencies=[refunding])
+def sell_or_fail(fails: bool) -> Response:
+    return Response(status_code=500 if fails else 200)
+
+
 @blocking_app.get("/{operation}")
 def run_blocking(
-    operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0, ttl: int = 20
+    operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0, ttl: int = 20, cost: int = 1
 ) -> None:
     match operation:
         case "check":
@@ -62,6 +79,11 @@ def run_blocking(
             client.check("units", key, on_outage=local_limit).raise_for_denial()
         case "exact":  # No lease pays for a check that names a plan.
             client.check("units", key, plan="exact").raise_for_denial()
+        case "sell":
+            client.check("paid", key, cost).raise_for_denial()
+        case "sell-reserved":
+            with client.reserve("paid", key, 2 * cost) as reservation:
+                reservation.cost = cost
         case "debit":
             client.debit("units", key, 1)
         case "topup":
@@ -75,23 +97,23 @@ def run_blocking(
                 time.sleep(hold_ms / 1000)
 
 
-def get_key(key: str) -> str:
-    return key
-
-
 @async_app.get("/check", dependencies=[rate_limit("units", key=get_key)])
 @async_app.get("/lenient", dependencies=[rate_limit("units", key=get_key, on_outage="allow")])
 @async_app.get("/local", dependencies=[rate_limit("units", key=get_key, on_outage=local_limit)])
 @async_app.get("/exact", dependencies=[rate_limit("units", key=get_key, plan="exact")])
+@async_app.get("/sell", dependencies=[rate_limit("paid", key=get_key, cost=get_cost)])
 async def limited() -> None:
     pass
 
 
 @async_app.get("/{operation}")
 async def run_async(
-    operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0, ttl: int = 20
+    operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0, ttl: int = 20, cost: int = 1
 ) -> None:
     match operation:
+        case "sell-reserved":
+            async with async_client.reserve("paid", key, 2 * cost) as reservation:
+                reservation.cost = cost
         case "debit":
             await async_client.debit("units", key, 1)
         case "topup":

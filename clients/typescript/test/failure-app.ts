@@ -7,6 +7,7 @@ import { handleRefusals, rateLimit } from "tkcoord/express";
 
 const client = new Client();
 const key = (req: Request) => String(req.query.key);
+const cost = (req: Request) => Number(req.query.cost);
 const hold = (req: Request) => setTimeout(Number(req.query.hold_ms ?? 0));
 
 async function callPartner(req: Request): Promise<void> {
@@ -30,6 +31,10 @@ const operations: Record<string, (req: Request) => Promise<unknown>> = {
       await hold(req);
       reservation.cost = 1;
     }),
+  "sell-reserved": (req) =>
+    client.withReservation("paid", key(req), 2 * cost(req), (reservation) => {
+      reservation.cost = cost(req);
+    }),
   permit: (req) =>
     client.withPermit("exports", key(req), () => hold(req), {
       waitMs: Number(req.query.wait_ms ?? 0),
@@ -43,6 +48,12 @@ express()
   .get("/exact", rateLimit("units", { key, plan: "exact" }))
   .get("/lenient", rateLimit("units", { key, onOutage: "allow" }))
   .get("/local", rateLimit("units", { key, onOutage: { limit: 3, periodMs: 3_600_000 } }))
+  .get("/sell", rateLimit("paid", { key, cost }))
+  .get(
+    "/sell-or-refund",
+    rateLimit("paid", { key, cost, refundIf: (status) => status >= 500 }),
+    (req, res) => res.status(req.query.fails === "true" ? 500 : 200).end(),
+  )
   // This route compiles only if middleware leaves the type of its parameter alone.
   .get("/:operation", rateLimit("units", { skip: true }), async (req, res) => {
     await operations[req.params.operation]?.(req);

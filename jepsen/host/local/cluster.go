@@ -36,7 +36,7 @@ type Config struct {
 	Nodes int
 	// Standalone starts the node with --standalone, so that it bootstraps itself. Nodes must be 1.
 	Standalone bool
-	// Policies is the path of the policy file with which the cluster is bootstrapped.
+	// Policies is the path of the policy file with which the cluster is bootstrapped. It is empty for a region.
 	Policies string
 	// NodeSettings returns additional flags of "tkcoord serve" and additional environment
 	// variables for the named node. Start calls it once for each node, in order. It may be nil.
@@ -56,6 +56,9 @@ type Cluster struct {
 // is ready. ctx bounds only the start. If Start succeeds, the caller must call Close.
 func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	for _, path := range []*string{&cfg.Binary, &cfg.Dir, &cfg.Policies} {
+		if *path == "" {
+			continue
+		}
 		absolute, err := filepath.Abs(*path)
 		if err != nil {
 			return nil, err
@@ -90,7 +93,11 @@ func (c *Cluster) start(ctx context.Context) error {
 		}
 	}
 	if !c.cfg.Standalone {
-		if err := c.Run(ctx, append([]string{"init", "--policies=" + c.cfg.Policies}, c.Addresses()...)...); err != nil {
+		args := append([]string{"init"}, c.Addresses()...)
+		if c.cfg.Policies != "" {
+			args = append(args, "--policies="+c.cfg.Policies)
+		}
+		if err := c.Run(ctx, args...); err != nil {
 			return err
 		}
 	}

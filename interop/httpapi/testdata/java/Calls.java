@@ -62,6 +62,11 @@ public class Calls {
     batch.addChecksItem(new BatchedCheck().policy("units").key(key).cost(defaultAmount));
     // The generated client reads only the first line of the response, which may have no result.
     want(true, decisions.checkBatch(batch).getResults() != null);
+    want("NOT_FOUND", decisions.undoBatchedCheck(batch).getOutcome());
+
+    var unserved = new CheckRequest().policy("hourly").key(key).cost(defaultAmount);
+    decisions.check(unserved.requestId(key), null);
+    want("GIVEN_BACK", decisions.undoCheck(unserved).getOutcome());
   }
 
   // A denial has the status 429, for which the generated client throws an exception with the body.
@@ -94,6 +99,8 @@ public class Calls {
     var permit = new ReserveRequest().policy("llm-calls").key(key).cost(1L);
     var id = reservations.reserve(permit, null).getId();
     want(true, reservations.renewReservationPermits(id, new RenewPermitsRequest()).getAcquired());
+    reservations.reserve(request.requestId(key), null);
+    want("GIVEN_BACK", reservations.undoReservation(request).getOutcome());
   }
 
   void callPermits() throws ApiException {
