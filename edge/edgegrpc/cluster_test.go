@@ -38,7 +38,7 @@ func TestEmptyKey(t *testing.T) {
 
 func TestRefundIf(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 10, period: 24h, applicationRefunds: true}}").NewEdge()
+		e := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 10, period: 24h}}").NewEdge()
 		o := edgegrpc.DefaultOptions()
 		o.Key = func(context.Context, string) string { return "ann" }
 		o.RefundIf = func(code codes.Code) bool { return code == codes.Internal || code == codes.DeadlineExceeded }

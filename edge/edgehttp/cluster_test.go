@@ -4,9 +4,11 @@ import (
 	"bufio"
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -19,9 +21,10 @@ import (
 const policies = `
 version: 2
 policies:
-  api:   {limit: 10, period: 24h, applicationRefunds: true, plans: {pro: {limit: 20}}}
-  trial: {limit: 3, period: 24h, applicationRefunds: true, shadow: true}
-  tried: {limit: 9, period: 24h, applicationRefunds: true, windows: {hour: {limit: 3, period: 1h, shadow: true}}}
+  api:   {limit: 10, period: 24h, plans: {pro: {limit: 20}}}
+  trial: {limit: 3, period: 24h, shadow: true}
+  tried: {limit: 9, period: 24h, windows: {hour: {limit: 3, period: 1h, shadow: true}}}
+  rate:  {strategy: gcra, limit: 10, period: 24h}
   jobs:  {concurrency: {limit: 2, perKey: true}}
 `
 
@@ -159,6 +162,24 @@ func TestRefundIf(t *testing.T) {
 			if s, err := e.Keys().Get(t.Context(), c.policy, "ann"); err != nil || s.Used != c.used {
 				t.Errorf("%s: %d units are used (%v), want %d", c.name, s.Used, err, c.used)
 			}
+		}
+	})
+}
+
+func TestRefundIfUnderAPolicyThatCannotRefund(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var failure error
+		o := edgehttp.DefaultOptions()
+		o.RefundIf = func(status int) bool { return status >= 500 }
+		o.OnError = func(_ *http.Request, err error) { failure = err }
+		limit, err := edgehttp.New(servertest.NewCluster(t, policies).NewEdge().Limiter("rate"), o)
+		if err != nil {
+			t.Fatal(err)
+		}
+		w := httptest.NewRecorder()
+		limit(http.NotFoundHandler()).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil))
+		if w.Code != http.StatusServiceUnavailable || !strings.Contains(fmt.Sprint(failure), "applicationRefunds") {
+			t.Errorf("got the status %d and the error %v", w.Code, failure)
 		}
 	})
 }

@@ -4,6 +4,7 @@ package acceptance
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -41,13 +42,16 @@ func TestLateTurnIsNotUsed(t *testing.T) {
 		}{
 			{[]edge.Part{paced}, 0, 500 * time.Millisecond},
 			{[]edge.Part{paced}, 200 * time.Millisecond, time.Second},
-			{[]edge.Part{paced, paid}, 200 * time.Millisecond, 700 * time.Millisecond},
+			{[]edge.Part{paced, paid}, 200 * time.Millisecond, time.Second},
 		} {
 			begin := time.Now()
 			lag.Store(int64(step.lag))
 			if err := edge.WaitAll(t.Context(), step.parts...); err != nil || time.Since(begin).Round(50*time.Millisecond) != step.want {
 				t.Errorf("step %d: got %v after %v, want %v", i, err, time.Since(begin), step.want)
 			}
+		}
+		if d, err := paid.Limiter.Peek(t.Context(), ""); err != nil || d.Remaining != 9 {
+			t.Errorf("the balance is %d (%v), want 9, because the late turn is given back", d.Remaining, err)
 		}
 	})
 }
@@ -103,10 +107,12 @@ func TestTurnsThatALinkHasDelayedAreNotUsed(t *testing.T) {
 				call := func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
 					return attempt(ctx, charges)
 				}
+				undo := func(ctx context.Context, r *nodeclient.Receipt) { _, _ = charges.Undo(ctx, r.Undo) } // The link may be cut.
+				losses := &nodeclient.LostTurns{Log: slog.New(slog.DiscardHandler)}
 				parts := []*tkcoordv1.ChargePart{{Policy: "api", Key: "k", Cost: 1}}
 				req := &tkcoordv1.ChargeRequest{Parts: parts, WaitMs: new(int64(60_000))}
 				admitted, stop := startWorkers(t, 15, func(ctx context.Context, _ int) error {
-					_, err := (&nodeclient.WaitingClient{Call: call, Poll: call, Clock: clock}).Charge(ctx, req)
+					_, err := (&nodeclient.WaitingClient{Call: call, Poll: call, Undo: undo, Clock: clock, Losses: losses}).Charge(ctx, req)
 					if err == nil {
 						calls <- time.Now()
 					}

@@ -1,7 +1,6 @@
 """The same requests get the same responses from the middleware of each framework."""
 
 import asyncio
-import dataclasses
 import json
 import types
 from collections.abc import Callable
@@ -290,18 +289,24 @@ def test_refund_despite_a_window_in_shadow_mode(client: tkcoord.Client) -> None:
     assert client.keys.get("tried", "ann").used == 1
 
 
-def test_no_refund_of_what_a_fallback_has_charged(
-    client: tkcoord.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    check = tkcoord.AsyncClient.check
+@each_framework
+def test_refund_that_cannot_work_is_an_error(serve: Serve, client: tkcoord.Client) -> None:
+    for policy in ("api", "paced"):
+        get = serve(lambda: 200, policy, key="ann", refund_if=bool, on_outage="allow")
+        assert get().status_code == 500
+        assert client.keys.get(policy, "ann").used == 0
 
-    async def check_by_fallback(*args: Any, **options: Any) -> tkcoord.Decision:
-        return dataclasses.replace(await check(*args, **options), fallback=True, charged_at_ms=None)
 
-    monkeypatch.setattr(tkcoord.AsyncClient, "check", check_by_fallback)
-    get = serve_asgi(lambda: 500, "quota", key="ann", refund_if=lambda status: status >= 500)
+def test_refund_takes_back_only_its_own_charge(client: tkcoord.Client) -> None:
+    def fail_after_another_check() -> int:
+        client.check("included", "ann", 3)
+        return 500
+
+    client.keys.top_up("credits", "ann", 5, reference="pay-1")
+    client.check("included", "ann", 9)
+    get = serve_asgi(fail_after_another_check, "included", key="ann", cost=2, refund_if=bool)
     assert get().status_code == 500
-    assert client.keys.get("quota", "ann").used == 1
+    assert client.keys.get("credits", "ann").remaining == 10 + 5 - 9 - 3
 
 
 def test_user_who_leaves_gets_no_refund(client: tkcoord.Client) -> None:

@@ -68,23 +68,6 @@ def test_cost_without_a_reservation_is_logged(
     assert "the reservation of tokens is not counted" in caplog.text
 
 
-def test_unanswered_reservation_is_given_back(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    call = _cluster.Cluster.call
-
-    async def lose_response(*arguments: Any) -> None:
-        await call(*arguments)
-        raise tkcoord.UnavailableError("the response was lost")
-
-    with monkeypatch.context() as patch, pytest.raises(tkcoord.UnavailableError):  # noqa: PT012
-        patch.setattr(_cluster.Cluster, "call", lose_response)
-        client.open_reservation("tokens", "ann", 100)
-    deadline = time.monotonic() + 20
-    while client.peek("tokens", "ann").remaining < 1000:
-        assert time.monotonic() < deadline
-
-
 def test_local_limit(cut_off: Client) -> None:
     def check(key: str, cost: int = 1, policy: str = "login") -> tkcoord.Decision:
         # Neither a new client nor a new LocalLimit begins a new count.

@@ -103,5 +103,5 @@ def test_a_cancelled_wait_is_withdrawn(client: Client, monkeypatch: pytest.Monke
     monkeypatch.setattr(Cluster, "call", note_poll)
     monkeypatch.setattr(Cluster, "call_in_background", note_response)
     asyncio.run(run())
-    withdrawn = responses.get(timeout=60).body
-    assert (withdrawn["allowed"], withdrawn["wait"]["queued"]) == (False, False)
+    assert responses.get(timeout=60).body == {"outcome": "NOT_FOUND"}
+    assert not client.keys.get("paced", "ann").waiting

@@ -203,18 +203,6 @@ test("a reservation rejects an idempotency key", async () => {
   await assert.rejects(client.openReservation("tokens", "ann", 100, options), /idempotencyKey/);
 });
 
-test("an aborted reservation is given back", async () => {
-  const controller = new AbortController();
-  const opening = client.openReservation("tokens", "ann", 100, {
-    ...oneRequest,
-    signal: controller.signal,
-  });
-  controller.abort();
-  await assert.rejects(opening, /AbortError/);
-  await awaitKey("api", (key) => key.used === 1);
-  await awaitKey("tokens", (key) => key.remaining === 1000);
-});
-
 test("a permit is renewed, and a refused caller leaves the queue", async () => {
   const compete = () => client.withPermit("exports", "ann", () => assert.fail(), { waitMs: 6000 });
   await client.withPermit("exports", "ann", () => assert.rejects(compete, /LIMIT/), {

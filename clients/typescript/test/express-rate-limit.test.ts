@@ -1,9 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Client } from "tkcoord";
-import { rateLimit as ownRateLimit } from "tkcoord/express";
 import { type Options, rateLimit } from "tkcoord/express-rate-limit";
-import { awaitKey, client, node, preflight, serve } from "./setup.js";
+import { awaitKey, client, loseResponses, node, preflight, serve } from "./setup.js";
 
 const logger = { warn: assert.ifError, error: assert.ifError };
 const limiter = (options: Partial<Options> = {}) =>
@@ -72,18 +70,27 @@ test("failed and broken requests are refunded", async (t) => {
   assert.equal(await admitted(), 4);
 });
 
-test("no middleware refunds what a fallback has charged", async (t) => {
-  const { check } = Client.prototype;
-  async function checkByFallback(this: Client, ...args: Parameters<Client["check"]>) {
-    return { ...(await check.apply(this, args)), fallback: true, chargedAtMs: undefined };
-  }
-  t.mock.method(Client.prototype, "check", checkByFallback);
-  const refund = t.mock.method(Object.getPrototypeOf(client.keys), "refund");
-  const own = ownRateLimit("quota", { key: "ann", refundIf: () => true });
-  const { get } = await serve(t, own, limiter({ skipFailedRequests: true }));
-  assert.equal((await get(500)).status, 500);
-  await get();
-  assert.equal(refund.mock.callCount(), 0);
+test("a request is refunded after the end of the window in the headers", async (t) => {
+  const options = { policy: "login", windowMs: 1, skipFailedRequests: true };
+  const { get } = await serve(t, limiter(options), async (_req, _res, next) => {
+    assert.equal((await client.keys.get("login", "ann")).used, 1);
+    t.mock.timers.enable({ apis: ["Date"], now: Date.now() + 2400 * 3_600_000 });
+    next();
+  });
+  assert.equal((await get(422)).status, 422);
+  await awaitKey("login", (key) => key.used === 0);
+});
+
+test("an option that cannot refund is an error", async (t) => {
+  const options = { policy: "api", skipFailedRequests: true, passOnStoreError: true };
+  assert.equal((await (await serve(t, limiter(options))).get()).status, 500);
+});
+
+test("a check without a response stays charged only if its request passes", async (t) => {
+  loseResponses(t);
+  assert.equal((await (await serve(t, limiter({ passOnStoreError: true }))).get()).status, 200);
+  assert.equal((await (await serve(t, limiter())).get()).status, 503);
+  await awaitKey("quota", (key) => key.used === 1);
 });
 
 test("the default key is the address", async (t) => {

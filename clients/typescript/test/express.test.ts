@@ -5,7 +5,16 @@ import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { APIError, addressKey, ConfigError, DeniedError } from "tkcoord";
 import { rateLimit } from "tkcoord/express";
-import { awaitKey, client, collectWarnings, eventually, node, preflight, serve } from "./setup.js";
+import {
+  awaitKey,
+  client,
+  collectWarnings,
+  eventually,
+  interceptCalls,
+  node,
+  preflight,
+  serve,
+} from "./setup.js";
 
 test("statuses and headers", async (t) => {
   const { get, admitted } = await serve(t, rateLimit("api"));
@@ -100,10 +109,9 @@ test("a failed request is refunded before its response", async (t) => {
         async (policy) => (await client.keys.get(policy, "ann")).used,
       ),
     );
-  const { refund } = Object.getPrototypeOf(client.keys);
-  t.mock.method(Object.getPrototypeOf(client.keys), "refund", async (...args: unknown[]) => {
-    await setTimeout(100);
-    return refund.apply(client.keys, args);
+  interceptCalls(t, async ({ path }, call) => {
+    if (path.endsWith("/undo")) await setTimeout(100);
+    return call();
   });
   for (const status of [422, 500, 401]) {
     assert.equal((await get(status)).status, status);
@@ -159,17 +167,26 @@ test("refundIf may be asynchronous", async (t) => {
   const { get } = await serve(t, rateLimit("quota", { key: "ann", refundIf }));
   for (const status of [200, 404, 500]) assert.equal((await get(status)).status, status);
   assert.equal((await client.keys.get("quota", "ann")).used, 2);
-  assert.match(String(warnings), /refundIf has failed/);
+  assert.match(String(warnings), /the function that selects refunds has failed/);
 });
 
 test("a refund that fails is logged, and leaves the response alone", async (t) => {
   const warnings = collectWarnings(t);
-  const reason = "REFUND_NOT_ALLOWED"; // The test node checks no roles.
-  const problem = { type: "about:blank", title: "", status: 403, detail: "", reason };
-  t.mock.method(client.keys, "refund", () => Promise.reject(new APIError(problem)));
-  const { get } = await serve(t, rateLimit("api", { refundIf, client }));
+  const problem = { type: "about:blank", title: "", status: 403, detail: "", reason: "FORBIDDEN" };
+  interceptCalls(t, ({ path }, call) =>
+    path.endsWith("/undo") ? Promise.reject(new APIError(problem)) : call(),
+  );
+  const { get } = await serve(t, rateLimit("quota", { refundIf }));
   assert.equal((await get(422)).status, 422);
-  assert.match(String(warnings), /policy api.*applicationRefunds: true/);
+  assert.match(String(warnings), /the undo of a cost of 1 under quota/);
+});
+
+test("a refund that cannot work is an error", async (t) => {
+  for (const policy of ["api", "paced"]) {
+    const { get } = await serve(t, rateLimit(policy, { key: "ann", refundIf, onOutage: "allow" }));
+    assert.equal((await get()).status, 500);
+    assert.equal((await client.keys.get(policy, "ann")).used, 0);
+  }
 });
 
 test("a local limit applies in an outage", async (t) => {

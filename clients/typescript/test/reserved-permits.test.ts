@@ -142,15 +142,3 @@ test("a revocation before the work is not an outage", async (t) => {
     await assert.rejects(opening, { name: "PermitLostError", reason: "REVOKED" });
   }
 });
-
-test("an aborted reservation frees its permits", async () => {
-  const controller = new AbortController();
-  const opening = client.openReservation("exports", "ann", 1, {
-    also: [{ policy: "api", key: "ann", final: true }],
-    signal: controller.signal,
-  });
-  controller.abort();
-  await assert.rejects(opening, /AbortError/);
-  await awaitKey("api", (key) => key.used === 1);
-  await awaitRelease();
-});

@@ -4,9 +4,10 @@ import { type AddressInfo, connect } from "node:net";
 import { afterEach, beforeEach, type TestContext } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import express, { type RequestHandler } from "express";
-import { type api, Client } from "tkcoord";
+import { type api, Client, UnavailableError } from "tkcoord";
 import { handleRefusals } from "tkcoord/express";
 import { startNode, type TestNode } from "tkcoord/testing";
+import { Cluster, type Request } from "../dist/cluster.js";
 
 export const client = new Client();
 export let node: TestNode;
@@ -38,6 +39,33 @@ export function collectWarnings(t: TestContext): string[] {
   const warnings: string[] = [];
   t.mock.method(process, "emitWarning", (message: string) => warnings.push(message));
   return warnings;
+}
+
+/** Passes each call to intercept, whose second argument makes the call. */
+export function interceptCalls(
+  t: TestContext,
+  intercept: (request: Request, call: () => ReturnType<Cluster["call"]>) => Promise<unknown>,
+): void {
+  const { call } = Cluster.prototype;
+  t.mock.method(Cluster.prototype, "call", function (this: Cluster, request: Request) {
+    return intercept(request, () => call.call(this, request));
+  });
+}
+
+/**
+ * Lets each check and reservation reach the node, and then ends its call with the error from
+ * fail, as if no response had come.
+ */
+export function loseResponses(
+  t: TestContext,
+  fail = (): unknown => new UnavailableError("no response has come in time", "UNAVAILABLE"),
+): void {
+  interceptCalls(t, async ({ receipt }, call) => {
+    if (!receipt) return call();
+    t.mock.method(receipt, "noteResponse", () => {});
+    await call();
+    throw fail();
+  });
 }
 
 export const preflight = {

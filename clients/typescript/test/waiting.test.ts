@@ -1,7 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import type { api } from "tkcoord";
 import { Cluster, type Request } from "../dist/cluster.js";
 import { client, eventually } from "./setup.js";
 
@@ -71,6 +70,6 @@ test("a cancelled wait is withdrawn", async (t) => {
   controller.abort();
   await assert.rejects(waiting, /AbortError/);
   await eventually(() => calls.callCount() > sent);
-  const withdrawn = (await calls.calls[sent]?.result)?.body as api.CheckResponse;
-  assert.deepEqual([withdrawn.allowed, withdrawn.wait?.queued], [false, false]);
+  assert.deepEqual((await calls.calls[sent]?.result)?.body, { outcome: "NOT_FOUND" });
+  assert(!(await client.keys.get("paced", "ann")).waiting);
 });

@@ -1,0 +1,156 @@
+"""Requests that were not served are undone. interop/httpapi tests that under real faults."""
+
+import asyncio
+import math
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import tkcoord
+from tkcoord import AsyncClient, Client, LocalLimit, _receipt, testing
+from tkcoord._async_io import ASYNC_IO
+from tkcoord._blocking_io import BLOCKING_IO
+from tkcoord._cluster import _clusters
+from tkcoord._exchange import Exchange, Node, Reply
+
+CHARGES = ("/v1/check", "/v1/checks", "/v1/reservations")
+
+
+def await_condition(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def await_undos() -> None:
+    await_condition(lambda: not any(cluster.undelivered for cluster in _clusters.values()))
+
+
+def begin_sequence(client: Client) -> None:
+    """Makes the further checks of this process items of batches."""
+    for _ in range(9):
+        client.check("exact", "first")
+
+
+def lose_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets each blocking check and reservation reach the node, and loses its response."""
+    exchange = BLOCKING_IO.exchange
+
+    async def lose(node: Node, request: Exchange) -> Reply:
+        reply = await exchange(node, request)
+        if request.target in CHARGES:
+            raise tkcoord.UnavailableError("no response has come in time")
+        return reply
+
+    monkeypatch.setattr(BLOCKING_IO, "exchange", lose)
+
+
+@pytest.mark.parametrize("is_in_batch", [False, True])
+def test_only_what_was_served_stays_charged(
+    client: Client, monkeypatch: pytest.MonkeyPatch, is_in_batch: bool
+) -> None:
+    if is_in_batch:
+        begin_sequence(client)
+    client.keys.top_up("credits", "ann", 100, reference="pay-1")
+    client.check("credits", "ann", 1)
+    lose_responses(monkeypatch)
+
+    with pytest.raises(tkcoord.UnavailableError):
+        client.check("credits", "ann", 2)
+    with pytest.raises(tkcoord.UnavailableError):
+        client.open_reservation("credits", "ann", 4)
+    assert not client.check("credits", "ann", 8, on_outage=LocalLimit(1, period=60)).allowed
+    assert client.check("credits", "ann", 16, on_outage="allow").allowed
+    assert client.check("credits", "ann", 32, on_outage=LocalLimit(50, period=60)).allowed
+
+    await_undos()
+    assert client.peek("credits", "ann").remaining == 100 - 1 - 16 - 32
+
+
+def test_cancelled_check_is_undone(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange, is_charged = ASYNC_IO.exchange, asyncio.Event()
+
+    async def withhold_response(node: Node, request: Exchange) -> Reply:
+        reply = await exchange(node, request)
+        if request.target in CHARGES:
+            is_charged.set()
+            await asyncio.Event().wait()
+        return reply
+
+    async def run() -> None:
+        check = asyncio.create_task(AsyncClient().check("quota", "ann"))
+        await is_charged.wait()
+        assert client.keys.get("quota", "ann").used == 1
+        check.cancel()
+
+    begin_sequence(client)
+    monkeypatch.setattr(ASYNC_IO, "exchange", withhold_response)
+    asyncio.run(run())
+    await_undos()
+    assert client.keys.get("quota", "ann").used == 0
+
+
+def test_undo_that_cannot_be_done_is_logged(
+    client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(_receipt, "MAX_BATCH_AGE", 0)
+    lose_responses(monkeypatch)
+    with pytest.raises(tkcoord.UnavailableError):
+        client.check("quota", "ann", 2)
+    assert "cannot undo a cost of 2 under quota: it is too late" in caplog.text
+
+
+# A program that ends right after a failed check. Its undos are slow, or get no response at all.
+EXITING_PROGRAM = """
+import sys, time, tkcoord
+from tkcoord._blocking_io import BLOCKING_IO
+
+async def interfere(node, request, exchange=BLOCKING_IO.exchange):
+    if request.target.endswith("/undo"):
+        time.sleep(float(sys.argv[1]))
+    reply = await exchange(node, request)
+    if request.target == "/v1/check":
+        raise tkcoord.UnavailableError("no response has come in time")
+    return reply
+
+BLOCKING_IO.exchange = interfere
+tkcoord.Client(urls=sys.argv[2], timeout=30).check("quota", "ann")
+"""
+
+
+@pytest.mark.parametrize(("delay", "used"), [(0.2, 0), (600, 1)])
+def test_exit_waits_for_undos_or_logs_them(
+    client: Client, tkcoord_node: testing.Node, delay: float, used: int
+) -> None:
+    command = [sys.executable, "-c", EXITING_PROGRAM, str(delay), tkcoord_node.url]
+    stderr = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stderr
+    assert "UnavailableError" in stderr
+    assert ("exiting before 1" in stderr) == bool(used)
+    assert client.keys.get("quota", "ann").used == used
+
+
+def test_late_turns_cost_no_quota_and_cause_one_warning(
+    client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    exchange, turns = BLOCKING_IO.exchange, list[Any]()
+
+    async def delay_turns(node: Node, request: Exchange) -> Reply:
+        reply = await exchange(node, request)
+        if request.target == "/v1/check" and reply.status == 200:
+            turns.append(reply)
+            if len(turns) <= 6:  # The client tolerates more with each lost turn.
+                time.sleep(0.2 + 0.025 * 2 ** len(turns))  # noqa: ASYNC251
+        return reply
+
+    client.wait("partner", "bob", max_wait=math.inf)  # The client learns the node's clock.
+    monkeypatch.setattr(BLOCKING_IO, "exchange", delay_turns)
+    client.wait("partner", "ann", max_wait=math.inf)
+    await_undos()
+    assert len(turns) > 6
+    assert [window.used for window in client.keys.get("partner", "ann").windows or ()] == [1]
+    assert caplog.text.count("keeps losing turns under partner") == 1

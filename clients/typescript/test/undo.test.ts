@@ -1,0 +1,102 @@
+// Requests that were not served are undone. interop/httpapi tests that under real faults.
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
+import { promisify } from "node:util";
+import { UnavailableError } from "tkcoord";
+import {
+  awaitKey,
+  awaitRelease,
+  client,
+  collectWarnings,
+  interceptCalls,
+  loseResponses,
+  node,
+} from "./setup.js";
+
+for (const isInBatch of [false, true]) {
+  test(`only what was served stays charged, ${isInBatch ? "in batches" : "by ID"}`, async (t) => {
+    for (let i = 0; isInBatch && i < 9; i++) await client.check("exact", "first");
+    await client.keys.topUp("credits", "ann", 100, { reference: "pay-1" });
+    await client.check("credits", "ann");
+    loseResponses(t);
+    const isAdmitted = async (cost: number, limit?: number) => {
+      const onOutage = limit ? { limit, periodMs: 60_000 } : "allow";
+      return (await client.check("credits", "ann", { cost, onOutage })).allowed;
+    };
+
+    assert(await isAdmitted(16));
+    assert(await isAdmitted(32, 50));
+    assert(!(await isAdmitted(8, 1)));
+    await assert.rejects(client.check("credits", "ann", { cost: 2 }), UnavailableError);
+    await assert.rejects(client.openReservation("credits", "ann", 4), UnavailableError);
+
+    await awaitKey("credits", ({ remaining }) => remaining === 100 - 1 - 16 - 32);
+  });
+}
+
+test("an aborted reservation gives back its permits and its final parts", async (t) => {
+  const controller = new AbortController();
+  loseResponses(t, () => {
+    controller.abort();
+    return controller.signal.reason;
+  });
+  const also = [
+    { policy: "quota", key: "ann", final: true },
+    { policy: "tokens", key: "ann", cost: 100 },
+  ];
+  const opening = client.openReservation("exports", "ann", 1, { also, signal: controller.signal });
+  await assert.rejects(opening, /AbortError/);
+  await awaitRelease();
+  assert.equal((await client.peek("quota", "ann")).remaining, 5);
+  assert.equal((await client.peek("tokens", "ann")).remaining, 1000);
+});
+
+/** A program that ends right after a failed check. Its undo fails at first, or always. */
+const EXITING_PROGRAM = `
+import { Client, UnavailableError } from "tkcoord";
+import { Cluster } from "./dist/cluster.js";
+let failures = Number(process.argv[1]);
+const { call } = Cluster.prototype;
+Cluster.prototype.call = async function (request) {
+  if (request.receipt) {
+    request.receipt.noteResponse = () => {};
+    await call.call(this, request);
+  } else if (failures-- <= 0) {
+    return call.call(this, request);
+  }
+  throw new UnavailableError("no response has come in time", "UNAVAILABLE");
+};
+const client = new Client({ urls: process.argv[2], timeoutMs: 30_000 });
+await client.check("quota", "ann").catch(() => {});
+`;
+
+test("the exit of a process waits for its undos, or logs them", async () => {
+  const run = async (failures: number) => {
+    const args = ["--input-type=module", "--eval", EXITING_PROGRAM, String(failures), node.url];
+    const { stderr } = await promisify(execFile)(process.execPath, args, { timeout: 60_000 });
+    return [/exiting before 1 undos/.test(stderr), (await client.keys.get("quota", "ann")).used];
+  };
+  assert.deepEqual(await run(1), [false, 0]);
+  assert.deepEqual(await run(Infinity), [true, 1]);
+});
+
+test("late turns cost no quota, and cause one warning", async (t) => {
+  const warnings = collectWarnings(t);
+  await client.wait("partner", "bob", { maxWaitMs: Infinity }); // This shows the node's clock.
+  let turns = 0;
+  interceptCalls(t, async ({ path }, call) => {
+    const response = await call();
+    if (path === "/v1/check" && response.status === 200 && ++turns <= 6) {
+      await setTimeout(200 + 25 * 2 ** turns); // The client tolerates more with each lost turn.
+    }
+    return response;
+  });
+  await client.wait("partner", "ann", { maxWaitMs: Infinity });
+  assert(turns > 6);
+  await awaitKey("partner", ({ windows }) => windows?.[0]?.used === 1);
+  assert.equal(warnings.length, 1);
+  assert.match(String(warnings), /keeps losing turns under partner/);
+});
