@@ -1,6 +1,6 @@
 version: 2
 policies:
-  # The partner allows 5 calls in any second, and 100 in any minute.
+  # The partner allows 5 calls in any second, 100 in any minute, and 10,000 a day in UTC.
   partner:
     strategy: leakyBucket
     limit: 5
@@ -8,3 +8,4 @@ policies:
     maxDelay: 30s
     windows:
       quota: { strategy: slidingWindowLog, limit: 100, period: 61s }
+      daily: { limit: 9990, period: day, timezone: UTC }
