@@ -36,6 +36,8 @@ type publicEffect struct {
 	keyEarliest, keyLatest clock.Millis
 	// isOnHold is true for a check under a fair share during its recovery hold.
 	isOnHold bool
+	// undo is zero unless an undo has given back units of the command.
+	undo undoEffect
 }
 
 // A peekResult is the response that the replay computes for a Peek.

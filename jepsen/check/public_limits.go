@@ -81,7 +81,7 @@ func (x *Case) publicSums(p *problems) (sums map[*Window]escrow.Credits, nodes e
 		nodes += n
 	}
 	for o, e := range x.public.effectOf {
-		if o.Outcome != history.OK {
+		if o.Outcome != history.OK || o.IsUndone {
 			continue
 		}
 		for i, w := range e.windows {
@@ -276,7 +276,7 @@ func publicDebits(x *Case, p *problems) {
 				p.add(at, "a debit is answered that %d remain, although debits of %d were acknowledged at earlier entries",
 					d.Remaining, before)
 			}
-			if d.Allowed {
+			if d.Allowed && !o.IsUndone {
 				served += o.Public.Amount
 				largest = max(largest, o.Public.Amount)
 			}

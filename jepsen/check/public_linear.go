@@ -16,12 +16,12 @@ import (
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
-// A strictOp is a check or a peek of one key. The instant at which it is decided is
+// A strictOp is a check, a peek or an undo of one key. The instant at which it is decided is
 // part of it: the strategies are functions of that.
 type strictOp struct {
 	budget history.Budget
 	now    clock.Millis
-	cost   int64
+	cost   int64 // The cost of an undo is negative.
 	peek   bool
 }
 
@@ -87,6 +87,9 @@ func strictModel(s strategy.Strategy, first strictState) porcupine.Model {
 			if op.now < from.now {
 				return false, from
 			}
+			if op.cost < 0 {
+				return undoInWindow(s, from, op)
+			}
 			next := strictState{from.Clone(), op.now, from.assumed, from.charged || d.Allowed}
 			return s.Check(&next.State, int64(op.now), strategy.Cost(op.cost)) == d, next
 		},
@@ -107,6 +110,16 @@ func strictModel(s strategy.Strategy, first strictState) porcupine.Model {
 			return fmt.Sprintf("%x", from.State.Append(nil))
 		},
 	}
+}
+
+// undoInWindow is the step of strictModel for an undo under a fixed window. It reports false if the window lacks the units.
+func undoInWindow(s strategy.Strategy, from strictState, op strictOp) (bool, strictState) {
+	d, next := s.Peek(&from.State, int64(op.now)), strictState{now: op.now, charged: true}
+	used := d.Limit - d.Remaining + op.cost
+	if used > 0 {
+		s.Check(&next.State, int64(op.now), strategy.Cost(used))
+	}
+	return used >= 0, next
 }
 
 // strictKeys returns the operations that porcupine checks, by key: those of
@@ -172,6 +185,12 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 					}
 				}
 				keys[k] = append(keys[k], op)
+				if u := e.undo; u.units > 0 {
+					keys[k] = append(keys[k], porcupine.Operation{
+						ClientId: len(keys[k]), Input: strictOp{k.Budget, u.now, -int64(u.units), false}, Call: int64(o.At),
+						Output: strategy.Decision{}, Return: int64(known(u.index)),
+					})
+				}
 			}
 		}
 	}

@@ -30,6 +30,7 @@ type replayer struct {
 	seqs         map[escrow.HolderID]uint64 // highest number of an exchange, by holder
 	// changedKeys is fsm.Outcome.ChangedKeys of the entry that is being replayed.
 	changedKeys []fsm.ChangedKey
+	charges     map[chargeID]chargeRecord
 }
 
 // Replay applies a log to the state machine and to the oracle. It also recomputes the responses to
@@ -42,6 +43,7 @@ func Replay(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *Replaye
 			starts: make(map[windowEnd]clock.Millis), reserved: make(map[string]bool),
 		},
 		wall: wall, machine: fsm.New(), snapshots: l.Snapshots, pendingPeeks: peeksOf(ops), seqs: make(map[escrow.HolderID]uint64),
+		charges: make(map[chargeID]chargeRecord),
 	}
 	entries := l.Entries
 	for _, gap := range append(l.Gaps(), raftlog.Gap{From: l.Committed + 1}) {
@@ -244,16 +246,14 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 		n.oracle.applyTicketCommand(c, &res, n.now, at)
 	case *fsm.Idempotent:
 		before := len(n.Public)
-		if res.First == nil { // else it was done before
-			n.applyCommand(c.Command, res, at)
-		}
+		n.applyOnce(c, res, at)
 		for _, e := range n.Public[before:] {
 			e.idempotencyKey = &c.Key
 		}
 	case *fsm.Sequenced:
-		if res.First == nil {
-			n.applyCommand(c.Command, res, at)
-		}
+		n.applyOnce(c, res, at)
+	case *fsm.Undo:
+		n.applyUndo(c, &res, at)
 	case *fsm.Charge:
 		// The units of reservations and stacks are judged by what clients say; see reservations and shadowMode.
 		if c.Reservation != nil {

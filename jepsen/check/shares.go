@@ -146,6 +146,9 @@ func publicShares(x *Case, p *problems) {
 				continue
 			}
 			w.has[tenant] += c.Cost
+			if o := opOf[e]; e.undo.units > 0 || o != nil && o.IsUndone { // The undo may be in a gap of the log.
+				continue
+			}
 			admitted[id] += c.Cost
 			w.admitted += c.Cost
 			if w.admitted > int64(of.Limit) {

@@ -52,6 +52,8 @@ type Op struct {
 	PublicReply *PublicReply   // of a public call
 	Adjusted    escrow.Credits // of a change of a key
 	PausedUntil escrow.Millis  // of a pause
+	// IsUndone is true if the client has sent an undo of the operation, and so has not served its request, whatever the response was.
+	IsUndone bool
 }
 
 // An Admission is an Admitted record whose key number has been resolved to a Budget.
@@ -179,12 +181,24 @@ func (c *Client) take(l *line, n int, open map[int64]int) error {
 		c.Visits = append(c.Visits, *l.Visit)
 	case l.Request != nil:
 		c.Requests = append(c.Requests, *l.Request)
+	case l.Undone != nil:
+		c.markUndone(*l.Undone)
 	case l.End != nil:
 		c.Complete = true
 	default:
 		return errors.New("the line holds nothing that is known")
 	}
 	return nil
+}
+
+// markUndone sets IsUndone in the latest operation with the given idempotency key, if there is one.
+func (c *Client) markUndone(idempotencyKey string) {
+	for i := len(c.Ops) - 1; i >= 0; i-- {
+		if o := &c.Ops[i]; o.Public != nil && o.Public.IdempotencyKey == idempotencyKey {
+			o.IsUndone = true
+			return
+		}
+	}
 }
 
 func (c *Client) end(r *Return, open map[int64]int) error {

@@ -238,5 +238,6 @@ type line struct {
 	Stack    *ShadowStack `json:"stack,omitempty"`
 	Visit    *Visit       `json:"visit,omitempty"`
 	Request  *Request     `json:"req,omitempty"`
-	End      *Time        `json:"end,omitempty"` // the client closed its record: nothing is missing
+	Undone   *string      `json:"undo,omitempty"` // the idempotency key of an operation; see Op.IsUndone
+	End      *Time        `json:"end,omitempty"`  // the client closed its record: nothing is missing
 }

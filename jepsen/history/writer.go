@@ -123,6 +123,14 @@ func (w *Writer) Deny(policy, key, why string, cost int64, began Time) {
 	s.began = max(s.began, began)
 }
 
+// Undo records that an undo of the operation with the given idempotency key is about to be sent.
+func (w *Writer) Undo(idempotencyKey string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.put(line{Undone: &idempotencyKey})
+	w.flush()
+}
+
 // Hold records for how long a slot was held.
 func (w *Writer) Hold(h SlotHold) {
 	w.mu.Lock()

@@ -136,11 +136,14 @@ func (r *program) debit(ctx context.Context, m *edge.Meter, policy string, rando
 	}
 }
 
-// Recorder records the exchanges of an edge.
+// Recorder records the exchanges of an edge, and the undos of the items that ItemRecorder records.
 func Recorder(w *history.Writer) grpc.UnaryClientInterceptor {
 	return func(
 		ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 	) error {
+		if u, ok := req.(*tkcoordv1.UndoRequest); ok && u.Batch != nil {
+			w.Undo(itemID{u.Batch.Nonce, u.Position}.String())
+		}
 		x, ok := req.(*tkcoordv1.ExchangeRequest)
 		if !ok {
 			return invoke(ctx, method, req, reply, conn, opts...)

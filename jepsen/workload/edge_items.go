@@ -79,6 +79,9 @@ type itemID struct {
 	position uint32
 }
 
+// String returns the idempotency key that the item has in the history.
+func (id itemID) String() string { return fmt.Sprintf("%x/%d", id.nonce, id.position) }
+
 type openItem struct {
 	op       int64
 	attempts int
@@ -123,7 +126,7 @@ func (e *edgeItems) recordRequest(req *tkcoordv1.DecideRequest, target string) {
 				call.Method = history.Debit
 			}
 			// To the checker, an item is a call with an idempotency key: it may take effect only once.
-			call.IdempotencyKey = fmt.Sprintf("%x/%d", id.nonce, id.position)
+			call.IdempotencyKey = id.String()
 			e.lanes++
 			e.open[id] = &openItem{op: e.record.Call(history.Call{Kind: history.KindPublic, Lane: e.lanes, Target: target, Public: call})}
 			if now := e.record.Now(); call.Method == history.Check && now.Sub(e.lostAt) >= loseEvery {
