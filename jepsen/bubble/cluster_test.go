@@ -65,6 +65,7 @@ type cluster struct {
 	closers  []io.Closer // shutDown closes these clients.
 	phases   check.Phases
 	compared *check.Digests // by the cluster itself, at the end
+	invoice  check.Verdict  // invoice is set only by runInvoice.
 }
 
 type stats struct {

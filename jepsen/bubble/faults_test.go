@@ -34,7 +34,7 @@ var allFaults = []fault{
 	{"limit", (*cluster).changeLimit},
 }
 
-func (c *cluster) any() *member { return c.members[c.draw(members)] }
+func (c *cluster) any() *member { return c.members[c.draw(int64(len(c.members)))] }
 
 // leader returns the member that leads, or any.
 func (c *cluster) leader() *member {

@@ -34,6 +34,8 @@ type Meta struct {
 	Linear []string `json:"linear"`
 	// UserPolicies names the policies of ordinary users, whose keys the checkers of G11 judge.
 	UserPolicies []string `json:"user_policies,omitempty"`
+	// Invoice is nil unless the workload has shops.
+	Invoice *Invoice `json:"invoice,omitempty"`
 	// Plan is nil unless the run is a black-box run.
 	Plan *Plan `json:"plan,omitempty"`
 	// Excused are parts of log lines that the faults of this run explain.

@@ -75,6 +75,9 @@ func (n *replayer) applyPublic(e *publicEffect, at Problem) {
 	if slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Fallback != nil }) {
 		return // Visits are judged by what clients say; see fallbacks.go.
 	}
+	if n.isJournaled(name) {
+		return
+	}
 	e.nodesLease = slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Leasing.ByNodes })
 	n.Public = append(n.Public, e)
 	for key := range strings.SplitSeq(commandSignature(e.cmd).keys, "\x00") {
@@ -86,6 +89,13 @@ func (n *replayer) applyPublic(e *publicEffect, at Problem) {
 	}
 	e.keyEarliest, e.keyLatest = e.now, e.now
 	n.oracle.applyPublic(e, at)
+}
+
+// isJournaled reports whether a policy is a balance or has a journal. Only shops use such policies, and the verdict "invoice" judges
+// them instead of the oracle.
+func (n *replayer) isJournaled(name string) bool {
+	_, policies := n.machine.Policies()
+	return slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.IsJournaled() })
 }
 
 // publicCalls is what became of the calls of the public contract.

@@ -220,7 +220,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			n.oracle.applyPause(c, n.now)
 		}
 	case *fsm.AdjustKey:
-		if res.Err == nil {
+		if res.Err == nil && !n.isJournaled(c.Policy) {
 			n.oracle.applyAdjustKey(c, &res, n.now, at)
 		}
 	case fsm.Digest:

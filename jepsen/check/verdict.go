@@ -208,6 +208,8 @@ func Checkers() []Checker {
 			withRegions(withVisits(fallbackUse)), theWhole},
 		{"G12 service", "new users who stay within the fallback are served in a region that has noticed a cut",
 			withRegions(withVisits(fallbackService)), theWhole},
+		{InvoiceVerdict, "each key is billed exactly the units that clients have served, unless a killed client or a failed undo leaves " +
+			"some in doubt; its balance agrees", invoice, theWhole},
 		{trafficVerdict, "the run saw enough traffic to mean something", traffic, theWhole},
 		{"faults", "every fault really hit operations", faults, theWhole},
 		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is bootstrapped once",

@@ -29,6 +29,7 @@ type Client struct {
 	Reserved []Reservation
 	Stacks   []ShadowStack
 	Visits   []Visit
+	Books    []BookEntry
 	Requests []Request // by the time of their end
 	// Truncated: the file ends in the middle of a line, as it does when its
 	// client is killed.
@@ -181,6 +182,8 @@ func (c *Client) take(l *line, n int, open map[int64]int) error {
 		c.Visits = append(c.Visits, *l.Visit)
 	case l.Request != nil:
 		c.Requests = append(c.Requests, *l.Request)
+	case l.Book != nil:
+		c.Books = append(c.Books, *l.Book)
 	case l.Undone != nil:
 		c.markUndone(*l.Undone)
 	case l.End != nil:

@@ -46,6 +46,7 @@ const (
 	RoleDirect   = "direct"   // speaks the protocol by hand
 	RoleAdmin    = "admin"    // changes policies and keys
 	RolePublic   = "public"   // calls the public contract
+	RoleShop     = "shop"     // the SDK: keeps books of paid requests
 	RoleResource = "resource" // checks fencing tokens, and asks no node
 )
 
@@ -238,6 +239,7 @@ type line struct {
 	Stack    *ShadowStack `json:"stack,omitempty"`
 	Visit    *Visit       `json:"visit,omitempty"`
 	Request  *Request     `json:"req,omitempty"`
+	Book     *BookEntry   `json:"book,omitempty"`
 	Undone   *string      `json:"undo,omitempty"` // the idempotency key of an operation; see Op.IsUndone
 	End      *Time        `json:"end,omitempty"`  // the client closed its record: nothing is missing
 }

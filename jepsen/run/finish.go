@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // Bounds of the end of a run.
@@ -49,6 +50,22 @@ func (r *runner) end(ctx context.Context) error {
 		r.stacks(func(n *host.Node) bool { return d == nil || !complete(d, []string{n.Name()}) })
 	}
 	return ctx.Err()
+}
+
+// exportInvoice tries the root's nodes in turn until one has exported the usage of the shops' customers. The checker judges a failure.
+func (r *runner) exportInvoice(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, lastWriteTime)
+	defer cancel()
+	for try, nodes := 0, r.cluster.Nodes(); ; try++ {
+		if conn, err := nodes[try%len(nodes)].Conn(); err != nil {
+			r.meta.Invoice = &check.Invoice{Error: err.Error()}
+		} else {
+			r.meta.Invoice = workload.ExportInvoice(ctx, tkcoordv1.NewKeysClient(conn))
+		}
+		if r.meta.Invoice.Error == "" || pass(ctx, retryEvery) != nil {
+			return
+		}
+	}
 }
 
 // stacks makes nodes print what their goroutines do, in which they end. What

@@ -31,6 +31,9 @@ func (r *runner) phases(ctx context.Context) error {
 		return err
 	}
 	r.meta.Phases.Quiet = history.Now()
+	if r.workload.Shops > 0 {
+		r.exportInvoice(ctx)
+	}
 	if r.meta.Plan == nil { // A black-box run does not look inside the cluster.
 		if err := r.each(func(x *runner) error { return x.end(ctx) }); err != nil {
 			return err
@@ -79,7 +82,7 @@ func (r *runner) traffic(ctx context.Context) (err error) {
 		defer func() { err = cmp.Or(err, stopReading()) }()
 	}
 	for site, x := range r.topology() {
-		if err := x.startClients(bctx, site, r.regionAddresses()); err != nil {
+		if err := x.startClients(bctx, site, r.cluster.Addresses(), r.regionAddresses()); err != nil {
 			return err
 		}
 	}
@@ -139,7 +142,7 @@ func pass(ctx context.Context, d time.Duration) error {
 func (r *runner) clientHosts() []*host.Edge { return r.cluster.Edges()[:len(r.specs("", nil))] }
 
 // startClients starts the programs, one on each client host. site is the position of the cluster: 0 for the root, and then the regions.
-func (r *runner) startClients(ctx context.Context, site int, regions []workload.Region) error {
+func (r *runner) startClients(ctx context.Context, site int, root []string, regions []workload.Region) error {
 	specs := r.specs(r.cluster.Prefix(), r.cluster.Addresses())
 	if r.meta.Plan != nil {
 		if err := r.startEdgeProcess(ctx, specs, site, 1+len(regions)); err != nil {
@@ -149,7 +152,7 @@ func (r *runner) startClients(ctx context.Context, site int, regions []workload.
 	for i, spec := range specs {
 		e := r.cluster.Edges()[i]
 		spec.FaultFile = e.FaultFile.Path()
-		spec.Region, spec.Regions = strings.TrimSuffix(r.cluster.Prefix(), "-"), regions
+		spec.Region, spec.Regions, spec.Root = strings.TrimSuffix(r.cluster.Prefix(), "-"), regions, root
 		if r.s.TLS {
 			files, err := r.cluster.ClientTLS(e.Name())
 			if err != nil {

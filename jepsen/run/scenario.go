@@ -101,6 +101,9 @@ func (s Scenario) Validate() error {
 		if _, ok := nemesis.Find(name); !ok {
 			errs = append(errs, fmt.Errorf("nemesis %q is not known, see tkjepsen list", name))
 		}
+		if w.Shops > 0 && strings.Contains(name, "recover-") {
+			errs = append(errs, fmt.Errorf("%s can lose charges, but workload %q requires an exact invoice", name, w.Name))
+		}
 	}
 	if slices.Contains(s.Nemeses, check.DegradedLeader) && (len(s.Nemeses) > 1 || s.Time < degradedTime) {
 		errs = append(errs, fmt.Errorf("%s is judged only as the one nemesis of a run of at least %v", check.DegradedLeader, degradedTime))
@@ -310,6 +313,7 @@ func CI() []Scenario {
 		return func(s *Scenario) { s.Edges, s.Time = 1, d }
 	}
 	standalone := func(s *Scenario) { s.Standalone, s.Nodes, s.Edges = true, 1, 2 }
+	oneNode := func(s *Scenario) { s.Nodes, s.Edges = 1, 1 }
 	sites := func(s *Scenario) { s.Regions, s.Edges = []string{"us", "eu"}, 1 }
 	return []Scenario{
 		make("crash", "hot", func(s *Scenario) { s.Compact = true }, "kill-leader", "kill-all"),
@@ -344,6 +348,10 @@ func CI() []Scenario {
 		make("standalone", workload.AllKinds, standalone, "kill-all", "pause-leader-long", "edge-crash"),
 		make("waiting", "waiting", users(18*time.Second), "kill-leader", "partition-leader"),
 		make("balance", "balance", users(18*time.Second), "kill-leader", "kill-all"),
+		make("invoice", "invoice", users(18*time.Second), "kill-leader", "pause-leader-long", "partition-clients", "edge-crash"),
+		make("invoice-one-node", "invoice", oneNode, "kill-all", "pause-leader-long", "partition-clients"),
+		make("invoice-region", "regions-invoice", users(22*time.Second),
+			"wan-deaf", "kill-leader+region-kill-leader", "region-pause-leader-long"),
 		make("far-weights", workload.AllKinds, sites, "wan-cut", "kill-leader+region-kill-leader"),
 		make("lost-site", workload.AllKinds, sites, check.DestroySite),
 		make("mixed", "mixed", nil, "restart-rolling"),

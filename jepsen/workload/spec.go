@@ -26,7 +26,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A Spec configures one client program. Exactly one of Edge, Direct, Public, Admin, Resource and
+// A Spec configures one client program. Exactly one of Edge, Direct, Public, Admin, Resource, Shop and
 // BlackBox is set.
 type Spec struct {
 	Client    string   `json:"client"` // name of its record
@@ -41,12 +41,15 @@ type Spec struct {
 	// Region is the name of the region that has the Addresses, or "" for the root. Regions lists all regions.
 	Region  string   `json:"region,omitempty"`
 	Regions []Region `json:"regions,omitempty"`
+	// Root has the addresses of the root's nodes.
+	Root []string `json:"root,omitempty"`
 
 	Edge     *EdgeLoad     `json:"edge,omitempty"`
 	Direct   *DirectLoad   `json:"direct,omitempty"`
 	Public   *PublicLoad   `json:"public,omitempty"`
 	Admin    *AdminLoad    `json:"admin,omitempty"`
 	Resource bool          `json:"resource,omitempty"`
+	Shop     bool          `json:"shop,omitempty"`
 	BlackBox *BlackBoxLoad `json:"black_box,omitempty"`
 }
 
@@ -121,6 +124,8 @@ func (s *Spec) program() (role string, run func(context.Context, *program) error
 		return history.RoleAdmin, runAdmin
 	case s.Resource:
 		return history.RoleResource, runResource
+	case s.Shop:
+		return history.RoleShop, runShop
 	case s.BlackBox != nil:
 		return s.BlackBox.Role, runBlackBox
 	}

@@ -20,6 +20,7 @@ type Workload struct {
 	Public      *PublicLoad // nil for none
 	Admin       *AdminLoad  // nil for none
 	Resource    bool        // there is a process that checks fencing tokens
+	Shops       int         // the number of programs that are a Shop
 	// Direct clients run with every workload, beside the edges and under a policy
 	// of their own.
 	Direct       DirectLoad
@@ -37,13 +38,17 @@ const usersPolicy = "users"
 // fixedBatch is the size of the leases of every second edge. The other edges forecast their demand.
 const fixedBatch = 24
 
-// Workloads lists the workloads that are judged with the Raft log; see also BlackBoxWorkloads.
+// Workloads lists the workloads that are judged with the Raft log; see also InvoiceWorkloads and BlackBoxWorkloads.
 func Workloads() []Workload {
-	all := []Workload{
+	return withCommonLoads(
 		hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(),
 		withReservedPermits(concurrencyLimits()), shares(), withReservedPermits(mixed()), regions(), regionsConcurrency(),
 		homes(), fallbacks(),
-	}
+	)
+}
+
+// withCommonLoads adds the direct clients and the slow keys to each workload.
+func withCommonLoads(all ...Workload) []Workload {
 	for i := range all {
 		w := &all[i]
 		w.Policies = append(w.Policies, window(CellPolicy, cellLimit, 1000), window(usersPolicy, userLimit, userWindow))
@@ -91,12 +96,15 @@ func (w Workload) Specs(edges int, common Spec) []Spec {
 	if w.Resource {
 		add(func(s *Spec) { s.Resource = true })
 	}
+	for range w.Shops {
+		add(func(s *Spec) { s.Shop = true })
+	}
 	return all
 }
 
 // Find returns the workload of a name.
 func Find(name string) (Workload, error) {
-	all := slices.Concat(Workloads(), BlackBoxWorkloads())
+	all := slices.Concat(Workloads(), InvoiceWorkloads(), BlackBoxWorkloads())
 	i := slices.IndexFunc(all, func(w Workload) bool { return w.Name == name })
 	if i < 0 {
 		return Workload{}, fmt.Errorf("workload %q is not known, see tkjepsen list", name)

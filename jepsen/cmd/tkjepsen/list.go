@@ -23,7 +23,7 @@ hits the root, and with region- before its name it hits one region.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			t := tabwriter.NewWriter(c.OutOrStdout(), 0, 0, 2, ' ', 0)
-			for _, w := range slices.Concat(workload.Workloads(), workload.BlackBoxWorkloads()) {
+			for _, w := range slices.Concat(workload.Workloads(), workload.InvoiceWorkloads(), workload.BlackBoxWorkloads()) {
 				fmt.Fprintf(t, "workload\t%s\t%s\n", w.Name, w.Description)
 			}
 			for _, s := range run.CI() {

@@ -28,7 +28,7 @@ func execute(t *testing.T, line string) (string, error) {
 func TestList(t *testing.T) {
 	out, err := execute(t, "list")
 	if want := len(nemesis.All()) + len(nemesis.OverRegions()) + len(nemesis.OverSites()) + len(workload.Workloads()) +
-		len(workload.BlackBoxWorkloads()) + len(run.CI()) + len(run.Mutants()); err != nil ||
+		len(workload.InvoiceWorkloads()) + len(workload.BlackBoxWorkloads()) + len(run.CI()) + len(run.Mutants()); err != nil ||
 		strings.Count(out, "\n") != want {
 		t.Errorf("list: %v\n%s", err, out)
 	}
