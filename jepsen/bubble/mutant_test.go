@@ -13,7 +13,9 @@ const maxMutantSeeds = 60
 func TestMutant(t *testing.T) {
 	mutant.SkipUnlessSelected(t)
 	for seed := *firstSeed; seed < *firstSeed+maxMutantSeeds; seed++ {
-		for _, run := range []func(*cluster){(*cluster).runHealthy, (*cluster).runKeyChanges, (*cluster).runPending, (*cluster).run} {
+		for _, run := range []func(*cluster){
+			(*cluster).runHealthy, (*cluster).runKeyChanges, (*cluster).runInvoiceOnOneNode, (*cluster).runPending, (*cluster).run,
+		} {
 			if c := inBubble(t, seed, run); len(c.violations) > 0 {
 				t.Logf("found by seed %d: %s", seed, c.violations[0])
 				return

@@ -1,0 +1,7 @@
+about: makes the SDK send no undo for a request that has ended in an error
+models: [jepsen/bubble]
+edits:
+  - package: edge
+    declaration: undoer.keepOrUndo
+    replace: "case isServed:"
+    code: "case isServed || BUG:"
