@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A sequence is a list of batches that acknowledge each other; see BatchHeader in decide.proto. A decider needs only one, unless many
+// A sequence is a list of batches that acknowledge each other; see BatchHeader in charge.proto. A decider needs only one, unless many
 // of its batches are held for undos. decider.mu guards it.
 type sequence struct {
 	// id and epochs go into the headers of new batches. They are replaced, never modified.
@@ -20,6 +20,8 @@ type sequence struct {
 	epochs []uint64
 	// held has the batches that must not be acknowledged because receipts name them, in any order.
 	held []*itemBatch
+	// prunedAt is when the batches that are too old for an undo were last removed from held.
+	prunedAt time.Time
 }
 
 // maxHeldBatches is the number of held batches at which a sequence gets no new batch. Each item repeats the list of the unacknowledged
@@ -29,7 +31,10 @@ const maxHeldBatches = 16
 // chooseSequence returns the first sequence that has room for a new batch, and starts one if none has.
 func (d *decider) chooseSequence(now time.Time) *sequence {
 	for _, s := range d.sequences {
-		s.held = slices.DeleteFunc(s.held, func(b *itemBatch) bool { return now.Sub(b.numberedAt) >= longRetention })
+		if now.Sub(s.prunedAt) >= time.Second { // Thousands of streamed responses may hold batches, so this is not done for each batch.
+			s.held = slices.DeleteFunc(s.held, func(b *itemBatch) bool { return now.Sub(b.numberedAt) >= longRetention })
+			s.prunedAt = now
+		}
 		if len(s.held) < maxHeldBatches {
 			return s
 		}

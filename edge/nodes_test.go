@@ -315,6 +315,7 @@ func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
 					n.silent = true
 				}
 				e := openEdge(t, cfg)
+				defer e.Abandon() // No node responds to the undo of the check.
 				ctx, cancel := context.WithTimeout(t.Context(), timeout)
 				defer cancel()
 				if err := request(ctx, e); err == nil {

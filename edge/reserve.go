@@ -153,7 +153,7 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOp
 	e.undoer.beginRequest()
 	defer e.undoer.endRequest()
 	res, receipt, err := e.sendWaiting(ctx, s, req, nil)
-	defer s.handInReceipt(e, receipt)
+	defer s.keepOrUndoCharge(e, receipt)
 	decisions := res.PartDecisions()
 	if err == nil && len(decisions) != len(s) {
 		err = fmt.Errorf("the node decided %d of %d parts: %w", len(decisions), len(s), ErrUnsupported)

@@ -175,7 +175,7 @@ func TestAbandonedReservationIsReleased(t *testing.T) {
 			t.Errorf("got %+v, %v", r.Decision, err)
 		}
 		time.Sleep(time.Second)
-		t.wantRemaining("requests", "ann", 9)
+		t.wantRemaining("requests", "ann", 10)
 		t.wantRemaining("tokens", "ann", 1000)
 	})
 }

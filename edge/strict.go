@@ -36,11 +36,11 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 		res, err = s.awaitTurn(ctx, call, res)
 	}
 	s.applyResult(res, err, sentAt)
-	s.handInReceipt(e, call.receipt)
+	s.keepOrUndoCharge(e, call.receipt)
 }
 
-// handInReceipt undoes the request, which has its decisions, unless it is admitted. r may be nil.
-func (s stack) handInReceipt(e *Edge, r *receipt) {
+// keepOrUndoCharge undoes the request, which has its decisions, unless it is admitted. r may be nil.
+func (s stack) keepOrUndoCharge(e *Edge, r *receipt) {
 	if r == nil {
 		return
 	}

@@ -31,7 +31,7 @@ const (
 )
 
 // errForgotten is the error of an undo that has not found its request, although the cluster may have charged it.
-var errForgotten = errors.New("the cluster no longer remembers the request, or has had no room to")
+var errForgotten = errors.New("the cluster no longer remembers the request, or had no room to store its response")
 
 // A receipt has what is needed to undo a request. Its owner must pass it once to undoer.keep, undoer.undoNow or undoer.undoLater.
 type receipt struct {
@@ -50,7 +50,7 @@ func receiptOf(r *nodeclient.Receipt) *receipt {
 
 // mayBeForgotten reports whether the cluster may have charged the request although it has no decision on it now.
 func (r *receipt) mayBeForgotten() bool {
-	// A region may divide a stack, and then remembers its sides like request IDs.
+	// A region may split a stack into the root's parts and its own, and remembers each group like a request ID.
 	isWholeItem := r.batch != nil && len(r.Undo.Charge.Parts) == 1
 	if isWholeItem || r.Undo.Charge.Undoable {
 		return r.IsAdmitted || time.Since(r.SentAt) >= longRetention
@@ -77,24 +77,22 @@ func newUndoer(e *Edge) *undoer {
 	return u
 }
 
-// beginRequest makes Edge.Close wait until endRequest is called, so that the request can hand in its receipt first.
+// beginRequest makes Edge.Close wait until endRequest is called, so that the request can start its undo first.
 func (u *undoer) beginRequest() { u.requests.Add(1) }
 func (u *undoer) endRequest()   { u.requests.Add(-1) }
 
 // keepOrUndo keeps the charge of a request if isServed is true, and otherwise undoes it in the background. r may be nil.
 func (u *undoer) keepOrUndo(r *receipt, isServed bool) {
-	switch {
-	case r == nil:
-	case isServed:
+	if r == nil || isServed {
 		u.keep(r)
-	default:
+	} else {
 		u.undoLater(r)
 	}
 }
 
-// keep gives up the possibility to undo a request.
+// keep gives up the possibility to undo a request. r may be nil.
 func (u *undoer) keep(r *receipt) {
-	if r.batch != nil {
+	if r != nil && r.batch != nil {
 		u.edge.decider.release(r.batch)
 	}
 }
@@ -104,12 +102,13 @@ func (u *undoer) keep(r *receipt) {
 func (u *undoer) undoNow(ctx context.Context, r *receipt) (isGivenBack bool, err error) {
 	u.beginRequest()
 	defer u.endRequest()
-	if err = u.edge.knownError(); err == nil {
+	err = u.edge.knownError()
+	if err == nil {
 		isGivenBack, err = retryCall(ctx, &u.edge.cfg, u.edge.cfg.AttemptTimeout, func(ctx context.Context) (bool, error) {
 			return u.attempt(ctx, r)
 		})
 	}
-	if err != nil && (ctx.Err() != nil || errors.Is(err, ErrClosed) || isPassing(err)) {
+	if err != nil && (ctx.Err() != nil || errors.Is(err, ErrClosed) || isTransient(err)) {
 		u.undoLater(r)
 	} else {
 		u.finish(r, err)
@@ -139,7 +138,8 @@ func (u *undoer) retry(r *receipt) error {
 		err = ErrClosed
 	}
 	for pause := firstUndoPause; ctx.Err() == nil; pause = min(2*pause, maxUndoPause) {
-		if err = u.attemptInTurn(ctx, r); !isPassing(err) {
+		err = u.attemptWithSlot(ctx, r)
+		if !isTransient(err) {
 			break
 		}
 		select {
@@ -152,13 +152,13 @@ func (u *undoer) retry(r *receipt) error {
 	return err
 }
 
-// isPassing reports whether an undo that has failed with err may succeed later. err may be nil.
-func isPassing(err error) bool {
+// isTransient reports whether an undo that has failed with err may succeed later. err may be nil.
+func isTransient(err error) bool {
 	return errors.Is(err, ErrUnavailable) || reason.Of(err) == reason.HomeUnreachable
 }
 
-// attemptInTurn makes one attempt once fewer than maxUndoCalls are in progress. The error is one of this package.
-func (u *undoer) attemptInTurn(ctx context.Context, r *receipt) error {
+// attemptWithSlot makes one attempt once fewer than maxUndoCalls are in progress. The error is one of this package.
+func (u *undoer) attemptWithSlot(ctx context.Context, r *receipt) error {
 	select {
 	case u.calls <- struct{}{}:
 		defer func() { <-u.calls }()
@@ -270,4 +270,4 @@ func (c *UndoableCheck) Undo(ctx context.Context) (isGivenBack bool, _ error) {
 }
 
 // Keep lets the charge stand. It does not block, and may be deferred.
-func (c *UndoableCheck) Keep() { c.undoer.keepOrUndo(c.receipt.Swap(nil), true) }
+func (c *UndoableCheck) Keep() { c.undoer.keep(c.receipt.Swap(nil)) }

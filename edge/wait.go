@@ -73,7 +73,7 @@ func (s stack) waitAtCluster(ctx context.Context, e *Edge) {
 		defer e.undoer.endRequest()
 		res, receipt, err := e.sendWaiting(ctx, s, req, nil)
 		s.applyResult(&tkcoordv1.BatchResult{Response: res, NoCache: true}, err, start)
-		s.handInReceipt(e, receipt)
+		s.keepOrUndoCharge(e, receipt)
 	}
 	if e.onDecision != nil {
 		e.emit(s.event(OpCheck), start, e.now())
@@ -87,7 +87,7 @@ func (s stack) awaitTurn(ctx context.Context, call *item, res *tkcoordv1.BatchRe
 		return res, nil
 	}
 	e, final := s[0].Limiter.edge, &tkcoordv1.BatchResult{NoCache: true}
-	e.undoer.keepOrUndo(call.receipt, true) // The batch has stored a denial.
+	e.undoer.keep(call.receipt) // The batch has stored a denial.
 	s.markWaiting()
 	final.Response, call.receipt, err = e.sendWaiting(ctx, s, &call.charge, res.Response)
 	return final, err

@@ -61,7 +61,7 @@ const (
 // These are the fixed sizes of the records of callers, and of their parts.
 const (
 	sessionBytes     = 208
-	responseBytes    = 208
+	responseBytes    = 224
 	slotBytes        = 288
 	ticketBytes      = 704
 	tombstoneBytes   = 104

@@ -104,11 +104,11 @@ func TestUnknownFieldOfRecordIsRefused(t *testing.T) {
 
 // The hash of a request ignores its nonce, but not an optional field that follows the nonce.
 func TestHashOfRequestIgnoresOnlyNonce(t *testing.T) {
-	hash := func(command string) uint64 {
+	hash := func(command string) fingerprint {
 		r := reader{buf: []byte(command)}
 		r.u8()
 		r.perAttemptBytes(2)
-		return r.hashRequest([]byte(command))
+		return (&wrappedView{constant: r.constantBytes([]byte(command))}).fingerprint(0)
 	}
 	for command, wantSame := range map[string]bool{"aXYd": true, "Xbcd": false, "abcX": false, "abcdX": false} {
 		if same := hash(command) == hash("abcd"); same != wantSame {

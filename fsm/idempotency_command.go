@@ -1,11 +1,10 @@
 package fsm
 
 import (
+	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
 	"slices"
-
-	"github.com/cespare/xxhash/v2"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
@@ -84,9 +83,24 @@ type wrappedView struct {
 	// command reads the wrapped command, starting at its kind. It is valid until the next wrapped
 	// command is decoded.
 	command *reader
-	// requestHash is the hash of the encoded wrapped command without the bytes that may differ between
-	// retries; see reader.markPerAttempt.
-	requestHash uint64
+	// constant has the encoded command before and after the bytes that may differ between retries; see reader.markPerAttempt.
+	constant [2][]byte
+}
+
+// A fingerprint tells the command of a request from all others under the same ID or position. An Undo gives back the costs that its own
+// command names, so a caller must not be able to construct two commands with one fingerprint. It is therefore a prefix of a SHA-256 digest.
+type fingerprint [16]byte
+
+// fingerprint returns the fingerprint of the wrapped command together with a nonce.
+func (o *wrappedView) fingerprint(nonce uint64) fingerprint {
+	var room [256]byte // Most commands fit, and then nothing is allocated.
+	digest := sha256.Sum256(append(append(binary.LittleEndian.AppendUint64(room[:0], nonce), o.constant[0]...), o.constant[1]...))
+	return fingerprint(digest[:])
+}
+
+func (r *reader) fingerprint() (f fingerprint) {
+	copy(f[:], r.fixed(len(f)))
+	return f
 }
 
 func (r *reader) idempotent() idempotentView {
@@ -112,24 +126,16 @@ func (r *reader) wrapped() (o wrappedView) {
 	case o.command.err != nil || len(o.command.buf) > 0:
 		r.fail(fmt.Sprintf("the idempotent command: %v, %d bytes are left", o.command.err, len(o.command.buf)))
 	default:
-		o.requestHash = o.command.hashRequest(body)
+		o.constant = o.command.constantBytes(body)
 	}
 	o.command.buf = body
 	return o
 }
 
-// hashRequest returns the hash of an encoded command that r has just read, without the bytes that
-// markPerAttempt has marked.
-func (r *reader) hashRequest(command []byte) uint64 {
-	if r.perAttempt.size == 0 {
-		return xxhash.Sum64(command)
-	}
+// constantBytes returns the value of wrappedView.constant for an encoded command that r has just read.
+func (r *reader) constantBytes(command []byte) [2][]byte {
 	end := len(command) - int(r.perAttempt.bytesAfter)
-	var digest xxhash.Digest
-	digest.Reset()
-	_, _ = digest.Write(command[:end-int(r.perAttempt.size)]) // Writing to a digest cannot fail.
-	_, _ = digest.Write(command[end:])
-	return digest.Sum64()
+	return [2][]byte{command[:end-int(r.perAttempt.size)], command[end:]}
 }
 
 func (r *reader) decodeIdempotent() *Idempotent {
@@ -151,8 +157,9 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	if r.err != nil {
 		return r.err
 	}
+	fingerprint := o.fingerprint(0)
 	if a := cow.Get(e.responses, o.key); a != nil {
-		if a.requestHash != o.requestHash {
+		if a.fingerprint != fingerprint {
 			res.Err = ErrOtherRequest
 			return nil
 		}
@@ -180,7 +187,7 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		return err
 	}
 	e.storeResponse(o.key, &storedResponse{
-		requestHash: o.requestHash,
+		fingerprint: fingerprint,
 		expiresAt:   e.m.now + e.retentionOf(spec.kind),
 		reply:       string(reply),
 	})

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"bytes"
-	"encoding/binary"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -32,7 +31,7 @@ func newIdempotencyEngine(m *Machine) idempotencyEngine {
 
 // A storedResponse is the record for one executed Idempotent command.
 type storedResponse struct {
-	requestHash uint64       // detects reuse of the key for another command
+	fingerprint fingerprint  // detects reuse of the key for another command
 	expiresAt   clock.Millis // on the cluster clock
 	reply       string       // the Result, encoded by appendReply
 	// caller is the caller against whose part of the maximum state size the response counts.
@@ -45,14 +44,14 @@ var responseTable = tableSpec[storedResponse]{
 	table: func(s *state) **cow.Table[storedResponse] { return &s.idempotency.responses },
 	append: func(b []byte, key string, a *storedResponse) []byte {
 		b = append(b, key...)
-		b = binary.LittleEndian.AppendUint64(b, a.requestHash)
+		b = append(b, a.fingerprint[:]...)
 		b = appendNumbers(b, a.expiresAt)
 		return appendCaller(appendString(b, a.reply), a.caller)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *storedResponse) {
 		id := r.fixed(len(IdempotencyKey{}))
 		a := &storedResponse{
-			requestHash: r.u64(),
+			fingerprint: r.fingerprint(),
 			expiresAt:   clock.Millis(r.count(uint64(clock.MaxInstant + UndoableTTL))),
 			reply:       r.string(maxRecord),
 			caller:      r.caller(),

@@ -168,11 +168,12 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 // checkApplicationRefunds returns an error that wraps ErrRefundNotAllowed unless applications may lower the counts of p.
 func (ops Keys) checkApplicationRefunds(p *policyState) error {
 	if !p.ApplicationRefunds {
-		return fmt.Errorf("policy: %q: %w", p.Name, ErrRefundNotAllowed)
+		return fmt.Errorf("policy: %q lacks `applicationRefunds: true`, so %w", p.Name, ErrRefundNotAllowed)
 	}
 	for other := range ops.m.otherMembers(p) {
 		if !other.ApplicationRefunds {
-			return fmt.Errorf("policy: %q shares its count with %q: %w", p.Name, other.Name, ErrRefundNotAllowed)
+			return fmt.Errorf("policy: %q shares its count with %q, which lacks `applicationRefunds: true`, so %w",
+				p.Name, other.Name, ErrRefundNotAllowed)
 		}
 	}
 	return nil

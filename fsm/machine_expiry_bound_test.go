@@ -313,6 +313,7 @@ func (j workJournal) runRootCommands() {
 	j.run(&RenewPermits{ID: withPermits})
 	j.run(&Settle{ID: withPermits, Costs: []int64{1}})
 	j.run(&Idempotent{Key: IdempotencyKey{0: 1}, Command: NewCheck("window", 1, "0")})
+	j.run(&Undo{&Idempotent{Key: IdempotencyKey{0: 1}, Command: NewCheck("window", 1, "0")}})
 	j.run(j.firstBatch(SequenceID{0: 1}))
 	j.run(EndSequence{SequenceID{0: 1}})
 	j.run(OnBehalfOf("shop", &Admit{Policy: "slots"}))

@@ -23,8 +23,9 @@ var (
 	ErrReferenceReused = errors.New("it was already used for another request")
 	// ErrUnknownReference means that an AdjustKey revokes a top-up that the cluster does not remember.
 	ErrUnknownReference = errors.New("unknown reference")
-	// ErrRefundNotAllowed means that an application has tried to adjust a key without policy.Policy.ApplicationRefunds.
-	ErrRefundNotAllowed = errors.New("an application may reset or refund a key only if its policy says `applicationRefunds: true`")
+	// ErrRefundNotAllowed means that an application has tried to adjust a key without policy.Policy.ApplicationRefunds, or has
+	// made an undoable request whose policies take no units back.
+	ErrRefundNotAllowed = errors.New("an application may not give units back")
 	// ErrUnknownReservation means that a Settle names no reservation that its caller has made.
 	ErrUnknownReservation = errors.New("unknown reservation")
 	// ErrSettled means that a reservation was already settled with other costs.

@@ -342,7 +342,7 @@ type ReplyImage struct {
 	Exists bool
 	// CommandHash is the hash of the original command, which detects the reuse of an ID for another
 	// command.
-	CommandHash uint64
+	CommandHash [16]byte
 	// End is when the stored reply expires, on the cluster clock.
 	End clock.Millis
 	// Reply is the reply in its snapshot encoding.
@@ -354,14 +354,14 @@ func (img *ReplyImage) key(*Machine) []byte { return img.ID[:] }
 func (img *ReplyImage) exists() bool { return img.Exists }
 
 func (img *ReplyImage) load(_ *Machine, a *storedResponse) error {
-	*a = storedResponse{requestHash: img.CommandHash, expiresAt: img.End, reply: img.Reply}
+	*a = storedResponse{fingerprint: img.CommandHash, expiresAt: img.End, reply: img.Reply}
 	return nil
 }
 
 func (img *ReplyImage) save(_ *Machine, a *storedResponse) error {
 	*img = ReplyImage{ID: img.ID}
 	if a != nil {
-		*img = ReplyImage{img.ID, true, a.requestHash, a.expiresAt, a.reply}
+		*img = ReplyImage{img.ID, true, a.fingerprint, a.expiresAt, a.reply}
 	}
 	return nil
 }

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"cmp"
-	"encoding/binary"
 	"fmt"
 	"slices"
 
@@ -53,7 +52,7 @@ func (e *sequenceEngine) runSequenced(r *reader, res *Result) error {
 		res.Err = err
 		return nil
 	}
-	fingerprint := v.requestHash ^ v.nonce
+	fingerprint := v.fingerprint(v.nonce)
 	if item, ok := b.find(v.position); ok {
 		if item.fingerprint != fingerprint {
 			res.Err = positionReused(v.position, v.number)
@@ -187,8 +186,8 @@ type storedBatch struct {
 // A storedItem is the response to one item of a batch.
 type storedItem struct {
 	position int
-	// fingerprint is a hash of the command and the batch's nonce.
-	fingerprint uint64
+	// fingerprint covers the command and the batch's nonce.
+	fingerprint fingerprint
 	// reply is the Result, encoded by appendReply.
 	reply []byte
 }
@@ -258,13 +257,13 @@ func (b *storedBatch) find(position int) (latest storedItem, ok bool) {
 
 // store adds the response to an item, which has the given number of decisions.
 func (b *storedBatch) store(item storedItem, decisions int) {
-	b.items = binary.LittleEndian.AppendUint64(appendNumbers(b.items, item.position), item.fingerprint)
+	b.items = append(appendNumbers(b.items, item.position), item.fingerprint[:]...)
 	b.items = append(appendNumbers(b.items, len(item.reply)), item.reply...)
 	b.end, b.decisions = max(b.end, item.position+1), b.decisions+decisions
 }
 
 func (r *reader) storedItem() storedItem {
-	return storedItem{position: int(r.count(MaxBatchItems - 1)), fingerprint: r.u64(), reply: r.bytes(maxRecord)}
+	return storedItem{position: int(r.count(MaxBatchItems - 1)), fingerprint: r.fingerprint(), reply: r.bytes(maxRecord)}
 }
 
 func (s *sequence) append(b []byte) []byte {

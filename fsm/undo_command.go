@@ -3,9 +3,6 @@ package fsm
 import (
 	"errors"
 	"fmt"
-
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // Undo is the command that gives back what one request was charged, because its caller has not served the request. It repeats the
@@ -41,7 +38,7 @@ const (
 	UndoDecidedInRegion
 )
 
-// UndoableTTL replaces IdempotencyTTL for the response to a charge with Charge.Undoable.
+// UndoableTTL replaces IdempotencyTTL for the response to a charge with Charge.Undoable, or with Charge.AsksToWait under a paid policy.
 const UndoableTTL = SequenceIdle
 
 // ErrUndone refuses an attempt at a request that an Undo has named.
@@ -59,10 +56,10 @@ func (c *Undo) Validate() error {
 
 func (c *Undo) append(b []byte) []byte { return appendCommand(b, c.Request) }
 
-// A decodedUndo is an Undo together with the wrappedView.requestHash of its request.
+// A decodedUndo is an Undo together with the fingerprint of its request.
 type decodedUndo struct {
 	request     Command
-	requestHash uint64
+	fingerprint fingerprint
 }
 
 func (r *reader) undo() (u decodedUndo) {
@@ -70,9 +67,11 @@ func (r *reader) undo() (u decodedUndo) {
 	switch ahead := *r; {
 	case spec == nil:
 	case spec.kind == KindIdempotent:
-		u = decodedUndo{requestHash: ahead.idempotent().requestHash, request: spec.read(r)}
+		v := ahead.idempotent()
+		u = decodedUndo{fingerprint: v.fingerprint(0), request: spec.read(r)}
 	case spec.kind == KindSequenced:
-		u = decodedUndo{requestHash: ahead.sequenced(nil).requestHash, request: spec.read(r)}
+		v := ahead.sequenced(nil)
+		u = decodedUndo{fingerprint: v.fingerprint(v.nonce), request: spec.read(r)}
 	default:
 		r.fail("a command that cannot be undone")
 	}
@@ -83,10 +82,13 @@ func (u decodedUndo) toCommand() Command { return &Undo{Request: u.request} }
 
 var undoCommand = chargeCaller(newCommandSpec(KindUndo, (*reader).undo, decodedUndo.toCommand, func(m *Machine, u decodedUndo) Result {
 	if item, ok := u.request.(*Sequenced); ok {
-		return m.sequences.undo(item, u.requestHash)
+		return m.sequences.undo(item, u.fingerprint, m.Keys().giveBackCharge)
 	}
-	return m.idempotency.undo(u.request.(*Idempotent), u.requestHash)
+	return m.idempotency.undo(u.request.(*Idempotent), u.fingerprint, m.Keys().giveBackCharge)
 }))
+
+// A giveBackFunc gives back what c was charged according to its stored response. The engines that store responses know no counters.
+type giveBackFunc func(c *Charge, response *Result) Result
 
 // undoneReply encodes the Result of an Undo, which takes the place of the response to its request.
 var undoneReply = replyCodec{
@@ -102,93 +104,4 @@ func (res *Result) refuseIfUndone() {
 	if res.Undone != 0 {
 		*res = Result{Err: ErrUndone}
 	}
-}
-
-// undo executes an Undo of the request c.
-func (e *idempotencyEngine) undo(c *Idempotent, requestHash uint64) Result {
-	next := storedResponse{requestHash: requestHash, expiresAt: e.m.now + IdempotencyTTL}
-	var stored []byte
-	switch a := cow.Get(e.responses, c.Key[:]); {
-	case a == nil:
-		if err := e.m.bounds.checkRoomInReserve(recordResponse, responseBytes+decisionBytes); err != nil {
-			return Result{Err: err}
-		}
-	case a.requestHash != requestHash:
-		return Result{Err: ErrOtherRequest}
-	default:
-		stored, next.expiresAt = []byte(a.reply), max(next.expiresAt, a.expiresAt)
-	}
-	res, mark := e.undoReply(c.Command, stored)
-	if mark != nil {
-		next.reply = string(mark)
-		e.storeResponse(c.Key[:], &next)
-	}
-	return res
-}
-
-// undo executes an Undo of the item c.
-func (e *sequenceEngine) undo(c *Sequenced, requestHash uint64) Result {
-	h := &c.Batch
-	if s := cow.Get(e.records, h.Sequence[:]); s == nil || s.epoch != h.Epoch { // No attempt at the item can be executed any more.
-		return UndoNotFound.asResult()
-	}
-	e.unacknowledged = append(e.unacknowledged[:0], h.Unacknowledged...)
-	s, b, err := e.openBatch(&sequencedView{sequence: h.Sequence[:], epoch: h.Epoch, number: h.Number})
-	if err != nil {
-		return Result{Err: err}
-	}
-	fingerprint := requestHash ^ h.Nonce
-	item, isStored := b.find(c.Position)
-	switch {
-	case !isStored:
-		err = e.checkRoom(s, 1)
-	case item.fingerprint != fingerprint:
-		err = positionReused(c.Position, h.Number)
-	}
-	if err != nil {
-		return Result{Err: err}
-	}
-	// NB: The mark of a stored item is added even without room. There is at most one for each.
-	res, mark := e.m.idempotency.undoReply(c.Command, item.reply)
-	if mark != nil {
-		b.store(storedItem{position: c.Position, fingerprint: fingerprint, reply: mark}, res.weight())
-		s.weight += res.weight()
-	}
-	return res
-}
-
-// undoReply gives back what a command was charged according to its stored reply, which is empty if there is none. mark is the reply
-// that must replace the stored one, and is valid until the next command. It is nil if nothing has changed.
-func (e *idempotencyEngine) undoReply(c Command, stored []byte) (res Result, mark []byte) {
-	charge, isCharge := c.(*Charge)
-	if !isCharge || !charge.CanBeUndone() {
-		return Result{Err: fmt.Errorf("the undo of anything but a check or a reservation is %w", ErrUnsupported)}, nil
-	}
-	var response Result
-	if len(stored) > 0 {
-		e.replayReply(stored, &response)
-	}
-	switch {
-	case response.Undone != 0:
-		return response, nil
-	case len(response.Decisions) == 0: // That includes a request that this region has left to the root.
-		res = UndoNotFound.asResult()
-	case len(response.Decisions) != len(charge.Parts): // A caller has made the hashes of two requests collide.
-		res = Result{Err: ErrOtherRequest}
-	default:
-		res = e.m.Keys().giveBackCharge(charge, &response)
-	}
-	if res.Undone == 0 {
-		return res, nil
-	}
-	e.reply = appendReply(e.reply[:0], FirstExecution{e.m.index, e.m.now}, &res)
-	return res, e.reply
-}
-
-// retentionOf returns for how long the response to the wrapped command of the given kind, which has just run, is stored.
-func (e *idempotencyEngine) retentionOf(kind Kind) clock.Millis {
-	if kind == KindCharge && e.m.scratch.charging.isUndoable {
-		return UndoableTTL
-	}
-	return IdempotencyTTL
 }

@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"errors"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -10,8 +9,8 @@ import (
 )
 
 // An Undo refunds the cost of each part at the ChargedAt of its stored decision; see keys_refund.go. Like any refund, it therefore
-// repays a balance first. Returning exactly what the charge has taken from the limit would leave the customer without the credits that
-// later requests have drawn only because of that charge.
+// repays a balance first: if check A has used the last of the allowance, and check B has therefore drawn on the balance, the undo of A
+// repays the balance, because B would have fit without A.
 
 // giveBackCharge gives back what c was charged according to its response, and cancels its reservation. Nothing has changed if the result
 // has an error or a wait.
@@ -105,20 +104,4 @@ func (ops Keys) refundForUndo(r *plannedRefund) UndoOutcome {
 		return UndoKept
 	}
 	return UndoNothingCharged
-}
-
-// cancelForUndo cancels the reservation that the charge c has made, and releases its permits, because its work has not begun.
-// hasCanceled is false if an operator has canceled the reservation before, or if it is forgotten.
-func (e *reservationEngine) cancelForUndo(id string, c *Charge) (hasCanceled bool, _ error) {
-	settlement, err := e.cancel(id)
-	if err != nil && !errors.Is(err, ErrUnknownReservation) {
-		return false, err
-	}
-	e.releasePermits(id, c.Reservation.Owner)
-	for i := range c.Parts { // The leader wakes the requests that wait for these keys.
-		if p := e.m.lookUpPolicy([]byte(c.Parts[i].Policy)); p.isLive() && c.Parts[i].Estimate {
-			e.m.reportKeyChange(p, c.Parts[i].Key)
-		}
-	}
-	return err == nil && !settlement.Repeated, nil
 }

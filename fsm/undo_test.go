@@ -1,9 +1,12 @@
 package fsm
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"testing"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -37,7 +40,9 @@ func runUndoTests(t *testing.T, p string, test func(undoTest)) {
 }
 
 // plainCheck returns a check of the key k under the policy p.
-func plainCheck(cost int64) *Charge { return &Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: cost}}} }
+func plainCheck(cost int64) *Charge {
+	return &Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: cost}}}
+}
 
 // send applies c with a new identity, and returns the command with that identity.
 func (j undoTest) send(c *Charge) Command {
@@ -104,6 +109,27 @@ func TestUndoGivesBackOnlyItsOwnCharge(t *testing.T) {
 	})
 }
 
+// The caller chooses the nonce, so it must not be able to cancel the difference between the hashes of two commands.
+func TestUndoWithAForgedNonce(t *testing.T) {
+	hashes := []func([]byte) uint64{xxhash.Sum64, func(command []byte) uint64 {
+		f := (&wrappedView{constant: [2][]byte{command}}).fingerprint(0)
+		return binary.LittleEndian.Uint64(f[:])
+	}}
+	runUndoTests(t, "limit: 1000, period: month", func(j undoTest) {
+		j.send(plainCheck(900))
+		item, isItem := j.send(plainCheck(1)).(*Sequenced)
+		for i := 0; isItem && i < len(hashes); i++ {
+			forged := *item
+			forged.Command = plainCheck(600)
+			forged.Batch.Nonce ^= hashes[i](appendCommand(nil, item.Command)) ^ hashes[i](appendCommand(nil, forged.Command))
+			if err := j.apply(&Undo{&forged}).Results[0].Err; !errors.Is(err, ErrBatchReused) {
+				j.t.Errorf("the forged undo got %v", err)
+			}
+		}
+		j.wantUsed("p", 901)
+	})
+}
+
 func TestUndoUnderEachStrategy(t *testing.T) {
 	const refunds = ", applicationRefunds: true"
 	for _, c := range []struct {
@@ -131,7 +157,8 @@ func TestUndoUnderEachStrategy(t *testing.T) {
 }
 
 func TestUndoOfATurnKeepsThePacing(t *testing.T) {
-	runUndoTests(t, "strategy: leakyBucket, limit: 1, period: 1m, maxDelay: 1s, windows: {day: {limit: 300, period: day}}", func(j undoTest) {
+	const paced = "strategy: leakyBucket, limit: 1, period: 1m, maxDelay: 1s, windows: {day: {limit: 300, period: day}}"
+	runUndoTests(t, paced, func(j undoTest) {
 		check := plainCheck(1)
 		check.Lead = 1
 		j.wantUndo(j.send(check), UndoGivenBack)
@@ -186,22 +213,25 @@ func TestUndoCancelsAReservationWithItsFinalParts(t *testing.T) {
 	})
 }
 
-func TestUndoableResponseIsKeptForTenMinutes(t *testing.T) {
+func TestRetentionOfResponses(t *testing.T) {
+	const free = "limit: 100, period: month"
 	for _, c := range []struct {
-		isUndoable bool
-		after      clock.Millis
-		want       UndoOutcome
+		policy                 string
+		isUndoable, asksToWait bool
+		retention              clock.Millis
 	}{
-		{false, 59_999, UndoGivenBack}, {false, 60_000, UndoNotFound}, {true, 599_999, UndoGivenBack}, {true, 600_000, UndoNotFound},
+		{allowance, false, false, 60_000}, {free, true, false, 600_000}, {free, false, true, 60_000}, {allowance, false, true, 600_000},
 	} {
-		j, check := newThenJournal(t, allowance, 0), plainCheck(1)
-		check.Undoable = c.isUndoable
-		request := &Idempotent{Command: check}
-		j.must(request)
-		j.reload()
-		j.now += c.after
-		if got := j.must(&Undo{request}).Undone; got != c.want {
-			t.Errorf("%+v: got the outcome %d", c, got)
+		for after, want := range map[clock.Millis]UndoOutcome{c.retention - 1: UndoGivenBack, c.retention: UndoNotFound} {
+			j, check := newThenJournal(t, c.policy, 0), plainCheck(1)
+			check.Undoable, check.AsksToWait = c.isUndoable, c.asksToWait
+			request := &Idempotent{Command: check}
+			j.must(request)
+			j.reload()
+			j.now += after
+			if got := j.must(&Undo{request}).Undone; got != want {
+				t.Errorf("%+v: got the outcome %d after %d ms", c, got, after)
+			}
 		}
 	}
 }

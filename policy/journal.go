@@ -3,6 +3,9 @@ package policy
 // IsJournaled reports whether nodes write a line to their journal for each change of a count under the policy.
 func (p *Policy) IsJournaled() bool { return p.Journal || p.IsBalance() }
 
+// IsPaid reports whether the policy's counts stand for money.
+func (p *Policy) IsPaid() bool { return p.IsJournaled() || p.HasBillingPeriods() || p.Then != "" }
+
 // checkJournal reports the settings under which the lines of a journal could not be added up.
 func (p *Policy) checkJournal(c *checker) {
 	const key = "journal"

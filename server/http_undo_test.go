@@ -201,7 +201,8 @@ func TestCallerCanUndoOnlyItsOwnRequests(t *testing.T) {
 	callers, _ := withEdgeCallers(t, false)
 	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
 		as := func(token string) *batchSender {
-			return &batchSender{T: t, url: c.Leader().APIURL(), web: &http.Client{Transport: bearerTransport{c.HTTPClient().Transport, token}}}
+			web := &http.Client{Transport: bearerTransport{c.HTTPClient().Transport, token}}
+			return &batchSender{T: t, url: c.Leader().APIURL(), web: web}
 		}
 		owner, other := as("the-token-of-confined"), as("the-token-of-app")
 		alone, check := withID(checkBody("small", "k")), checkBody("small", "k")

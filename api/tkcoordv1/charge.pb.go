@@ -235,7 +235,7 @@ type ChargeRequest struct {
 	// check. The retry of a check that was paid from a lease counts again.
 	FirstAttempt bool `protobuf:"varint,13,opt,name=first_attempt,json=firstAttempt,proto3" json:"first_attempt,omitempty"`
 	// True if the caller may undo the request after it has got the decision, for example if its own work
-	// fails. Neither leased credits nor a region then admit the request. It needs a request_id or a batch,
+	// fails. Leased credits, an escrow or a home then never admit it. It needs a request_id or a batch,
 	// and fails with the reason REFUND_NOT_ALLOWED if none of its policies could take its units back.
 	Undoable      bool `protobuf:"varint,14,opt,name=undoable,proto3" json:"undoable,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -71,11 +71,13 @@ type ChargesClient interface {
 	// with the reason UNDONE, even if none has arrived before.
 	//
 	// Fixed windows, fair shares and balances get their units back. The other strategies do so only
-	// under applicationRefunds, and not for a request with wait_ms. A leaky bucket never does. A
-	// reservation is canceled together with its final parts, and a waiting request leaves its queue.
+	// under applicationRefunds, and not for a request with a positive wait_ms. A leaky bucket never
+	// does. A reservation is canceled together with its final parts, and a waiting request leaves its
+	// queue.
 	//
-	// The cluster remembers a request_id for a minute, or for ten if the request is undoable. It never
-	// learns of a request that was paid from leased credits. Undo fails with these codes:
+	// The cluster remembers a request_id for a minute, or for ten if the request is undoable or waits
+	// under a paid policy. It never learns of a request that was paid from leased credits. Undo fails
+	// with these codes:
 	//
 	//   - INVALID_ARGUMENT: the request differs from the original, or is neither a check nor a reservation.
 	//   - ABORTED, with the reason BATCH_REUSED: the batch was acknowledged.
@@ -196,11 +198,13 @@ type ChargesServer interface {
 	// with the reason UNDONE, even if none has arrived before.
 	//
 	// Fixed windows, fair shares and balances get their units back. The other strategies do so only
-	// under applicationRefunds, and not for a request with wait_ms. A leaky bucket never does. A
-	// reservation is canceled together with its final parts, and a waiting request leaves its queue.
+	// under applicationRefunds, and not for a request with a positive wait_ms. A leaky bucket never
+	// does. A reservation is canceled together with its final parts, and a waiting request leaves its
+	// queue.
 	//
-	// The cluster remembers a request_id for a minute, or for ten if the request is undoable. It never
-	// learns of a request that was paid from leased credits. Undo fails with these codes:
+	// The cluster remembers a request_id for a minute, or for ten if the request is undoable or waits
+	// under a paid policy. It never learns of a request that was paid from leased credits. Undo fails
+	// with these codes:
 	//
 	//   - INVALID_ARGUMENT: the request differs from the original, or is neither a check nor a reservation.
 	//   - ABORTED, with the reason BATCH_REUSED: the batch was acknowledged.

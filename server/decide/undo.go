@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -17,8 +16,8 @@ import (
 // where there is nothing to give back, and which bars the attempts that are still on their way.
 
 // errDecidedInRegion is the error for the outcome fsm.UndoDecidedInRegion.
-var errDecidedInRegion = fmt.Errorf("a region has admitted the request as its key's home, from an escrow or by a fallback, so its undo is %w",
-	fsm.ErrUnsupported)
+var errDecidedInRegion = fmt.Errorf(
+	"a region has admitted the request as its key's home, from an escrow or by a fallback, so its undo is %w", fsm.ErrUnsupported)
 
 // Undo gives back what the request r was charged, and sets only Result.Undone. r must repeat the charge, the Once and the waiting options
 // of that request, and its Caller must have the method Charges.Undo. Undo is safe to repeat. The errors are those of Decide and of
@@ -130,8 +129,7 @@ func (q *request) checkUndoable() error {
 	}
 	p, advice := q.policies[0], "use fixed windows, or add `applicationRefunds: true`"
 	if p.Strategy == policy.LeakyBucket {
-		advice = "add a window with fixed windows, such as a quota, or do not refund"
+		advice = "add a `fixedWindow` limit under `windows`, or do not refund"
 	}
-	text := fmt.Sprintf("policy: %q is a %s, so a request under it cannot be refunded: %s", p.Name, p.Strategy, advice)
-	return wire.WithMessage(fsm.ErrRefundNotAllowed, text)
+	return fmt.Errorf("policy: %q is a %s, so %w: %s", p.Name, p.Strategy, fsm.ErrRefundNotAllowed, advice)
 }

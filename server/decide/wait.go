@@ -331,10 +331,6 @@ func (q *request) hasShortTurn() bool {
 	if !q.isKnown || !q.asksToWait() {
 		return false
 	}
-	isPaid := func(i int) bool {
-		p := q.policies[i]
-		isBilled := p.IsJournaled() || p.HasBillingPeriods()
-		return isBilled || p.IsBalance() || p.Then != ""
-	}
+	isPaid := func(i int) bool { return q.policies[i].IsPaid() }
 	return (q.Once.IsRequestID || !q.some(isPaid)) && !q.every(q.isInShadow)
 }

@@ -13,7 +13,7 @@ import (
 
 // Undone is the response to an undo.
 type Undone struct {
-	Outcome string `json:"outcome" example:"GIVEN_BACK" doc:"GIVEN_BACK, KEPT, NOTHING_CHARGED or NOT_FOUND. A retry gets the same outcome."`
+	Outcome string `json:"outcome" example:"GIVEN_BACK" doc:"GIVEN_BACK, KEPT, NOTHING_CHARGED or NOT_FOUND, also for each retry."`
 }
 
 func (s *Server) addUndoOfChecks(api *router) {

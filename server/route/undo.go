@@ -18,8 +18,8 @@ import (
 // ignore a flag, and charge the request.
 const undoOperation = 29
 
-// An UndoCall is the Request of a ChargeCall that undoes its charge. It is encoded like the charge, but the leader neither takes it for
-// a part of a flood nor lets it wait for a turn.
+// An UndoCall is the Request of a ChargeCall that undoes its charge. It is encoded like the charge, but the leader exempts it from
+// flood protection, and does not let it wait for a turn.
 type UndoCall struct{ *ChargeCall }
 
 func (UndoCall) isRead() bool                  { return false }

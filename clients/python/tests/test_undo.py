@@ -1,6 +1,7 @@
 """Requests that were not served are undone. interop/httpapi tests that under real faults."""
 
 import asyncio
+import json
 import math
 import subprocess
 import sys
@@ -130,7 +131,7 @@ def test_exit_waits_for_undos_or_logs_them(
     command = [sys.executable, "-c", EXITING_PROGRAM, str(delay), tkcoord_node.url]
     stderr = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stderr
     assert "UnavailableError" in stderr
-    assert ("exiting before 1" in stderr) == bool(used)
+    assert ("exiting with 1 unfinished" in stderr) == bool(used)
     assert client.keys.get("quota", "ann").used == used
 
 
@@ -154,3 +155,28 @@ def test_late_turns_cost_no_quota_and_cause_one_warning(
     assert len(turns) > 6
     assert [window.used for window in client.keys.get("partner", "ann").windows or ()] == [1]
     assert caplog.text.count("keeps losing turns under partner") == 1
+
+
+def test_request_that_has_reached_no_node_needs_no_undo(tkcoord_node: testing.Node) -> None:
+    tkcoord_node.stop()
+    with pytest.raises(tkcoord.UnavailableError):
+        asyncio.run(AsyncClient().check("quota", "ann"))
+    assert not any(cluster.undelivered for cluster in _clusters.values())
+
+
+def test_undo_outlasts_an_unreachable_home(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = BLOCKING_IO.exchange
+    problem = {"type": "", "title": "", "status": 409, "detail": "", "reason": "HOME_UNREACHABLE"}
+    refusals = [Reply(409, [], json.dumps(problem).encode())]
+
+    async def refuse_once(node: Node, request: Exchange) -> Reply:
+        if request.target.endswith("/undo") and refusals:
+            return refusals.pop()
+        return await exchange(node, request)
+
+    monkeypatch.setattr(BLOCKING_IO, "exchange", refuse_once)
+    lose_responses(monkeypatch)
+    with pytest.raises(tkcoord.UnavailableError):
+        client.check("quota", "ann")
+    await_undos()
+    assert (refusals, client.keys.get("quota", "ann").used) == ([], 0)

@@ -333,9 +333,15 @@ export class Client {
         receipt.undoLater();
         throw error;
       }
+      let substitute: Decision | undefined;
+      try {
+        substitute = await decideInOutage(error, onOutage, { policy, key, cost });
+      } finally {
+        if (!substitute?.allowed) receipt.undoLater();
+      }
       receipt.keep();
-      this.#giveBack(decision, options); // Nobody will settle the estimates.
-      return keep(await decideInOutage(error, onOutage, { policy, key, cost }));
+      if (substitute.allowed) this.#giveBack(decision, options); // Nobody will settle the estimates.
+      return keep(substitute);
     }
   }
 

@@ -3,7 +3,7 @@
 
 import { type Cluster, clusterOf, type Request } from "./cluster.js";
 import type { Fields } from "./encoding.js";
-import { UnavailableError } from "./errors.js";
+import { APIError, UnavailableError } from "./errors.js";
 import type { Response } from "./node.js";
 import { loadBuiltin, warn } from "./runtime.js";
 import type { Settings } from "./settings.js";
@@ -17,7 +17,9 @@ const SCHEDULES = {
   // A permit does not expire while there is no leader. It does expire after the process has exited.
   release: { totalMs: 300_000, afterSentMs: 300_000, keepsProcess: false },
 };
-const MAX_PENDING = 10_000;
+const MAX_PENDING = 20_000;
+/** Undos are retried for longest, and must leave room for debits and settlements. */
+const MAX_PENDING_FOR_UNDO = MAX_PENDING / 2;
 /** After an outage, the backlog must leave most of the client's slots to the users' requests. */
 const MAX_CONCURRENT_RETRIES = 32;
 const RETRY_PAUSE_MS = 250;
@@ -69,6 +71,12 @@ function finishBeforeExit(retries: Promise<void>): void {
   });
 }
 
+/** Reports whether a retry may succeed after a call has failed with error. */
+function isTransient(error: unknown): boolean {
+  const isAtHome = error instanceof APIError && error.reason === "HOME_UNREACHABLE";
+  return isAtHome || error instanceof UnavailableError;
+}
+
 /** The pending retries of one cluster. */
 class Backlog {
   readonly #slots = new Slots(MAX_CONCURRENT_RETRIES);
@@ -83,9 +91,9 @@ class Backlog {
    * result is false if there will be no retry.
    */
   add(delivery: Delivery, error: unknown, { waitUntil }: Settings): boolean {
-    const isFull = this.#pending >= MAX_PENDING;
+    const isFull = this.#pending >= (delivery.kind === "undo" ? MAX_PENDING_FOR_UNDO : MAX_PENDING);
     if (isFull || now() >= delivery.deadline) {
-      this.end(delivery, isFull ? `${MAX_PENDING} are pending` : "its time has run out");
+      this.end(delivery, isFull ? `${this.#pending} are pending` : "its time has run out");
       return false;
     }
     this.#pending++;
@@ -123,7 +131,7 @@ class Backlog {
         const { body } = await this.cluster.call<Fields>(request);
         return delivery.findFailure?.(body);
       } catch (error) {
-        if (!(error instanceof UnavailableError)) return String(error);
+        if (!isTransient(error)) return String(error);
         await pauseAfter(error);
       } finally {
         this.#slots.free();
@@ -164,7 +172,7 @@ export async function tryDelivery(settings: Settings, delivery: Delivery): Promi
     const { body } = await cluster.call<Fields>(delivery.request);
     backlog.end(delivery, delivery.findFailure?.(body));
   } catch (error) {
-    if (error instanceof UnavailableError) backlog.add(delivery, error, settings);
+    if (isTransient(error)) backlog.add(delivery, error, settings);
     else backlog.end(delivery, String(error));
   }
 }

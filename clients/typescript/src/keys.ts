@@ -40,7 +40,7 @@ export class Keys {
     return this.#call<api.KeyDenials>("GET", "/v1/key/denials", { key }, options);
   }
 
-  /** Returns a page of the top-ups that have a reference. */
+  /** Returns a page of the top-ups that the cluster remembers. */
   topUps(policy: string, options?: Options<api.ListTopupsQuery>) {
     return this.#call<api.TopUpPage>("GET", "/v1/keys/topups", { policy }, options);
   }

@@ -12,8 +12,9 @@ import { now } from "./waiting.js";
 const SHORT_RETENTION_MS = 60_000;
 
 /**
- * What is needed to undo a check or a reservation. It follows the attempts at that request. Its
- * owner must end with keep, undo or undoLater, after which the receipt is blank again.
+ * What is needed to undo a check or a reservation. It follows the attempts at that request, and is
+ * blank again after keep, undo or undoLater. The owner of a check's receipt must call one of them,
+ * because the check's batch stays open until then.
  */
 export class Receipt {
   /** The batch of a check that is in one, with the check's position and its JSON text. */
@@ -84,7 +85,8 @@ export class Receipt {
     }
     const { batch } = this;
     const { policy, cost = 1, also, undoable } = this.fields;
-    // A region may divide a stack, and then remembers its sides like request IDs.
+    // A region may split a stack into the root's parts and its own, and remembers each group like a
+    // request ID.
     const lastsLong = undoable || (batch && !also?.length);
     const retentionMs = lastsLong ? MAX_BATCH_AGE_MS : SHORT_RETENTION_MS;
     const inDoubtFrom = this.#sentAt + (this.#isAdmitted ? 0 : retentionMs);

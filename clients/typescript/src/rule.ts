@@ -23,7 +23,7 @@ export interface RuleOptions<Args extends unknown[]> {
   /** True for a request that is not limited. */
   skip?: PerRequest<boolean, Args>;
   /**
-   * True for the status of a response whose charge is given back. The status must come within ten
+   * True for the status of a response whose charge is given back. The response must end within ten
    * minutes. A policy without fixed windows needs applicationRefunds.
    */
   refundIf?: (status: number) => boolean | Promise<boolean>;

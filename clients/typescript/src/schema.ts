@@ -1569,7 +1569,7 @@ export interface components {
         };
         Undone: {
             /**
-             * @description GIVEN_BACK, KEPT, NOTHING_CHARGED or NOT_FOUND. A retry gets the same outcome.
+             * @description GIVEN_BACK, KEPT, NOTHING_CHARGED or NOT_FOUND, also for each retry.
              * @example GIVEN_BACK
              */
             outcome: string;

@@ -5,7 +5,7 @@ import { execFile } from "node:child_process";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
-import { UnavailableError } from "tkcoord";
+import { APIError, UnavailableError } from "tkcoord";
 import {
   awaitKey,
   awaitRelease,
@@ -99,4 +99,16 @@ test("late turns cost no quota, and cause one warning", async (t) => {
   await awaitKey("partner", ({ windows }) => windows?.[0]?.used === 1);
   assert.equal(warnings.length, 1);
   assert.match(String(warnings), /keeps losing turns under partner/);
+});
+
+test("an undo outlasts an unreachable home", async (t) => {
+  const problem = { type: "", title: "", status: 409, detail: "", reason: "HOME_UNREACHABLE" };
+  const refusals = [new APIError(problem)];
+  interceptCalls(t, ({ path }, call) =>
+    path.endsWith("/undo") && refusals.length > 0 ? Promise.reject(refusals.pop()) : call(),
+  );
+  loseResponses(t);
+  await assert.rejects(client.check("quota", "ann"), UnavailableError);
+  await awaitKey("quota", ({ used }) => used === 0);
+  assert.equal(refusals.length, 0);
 });

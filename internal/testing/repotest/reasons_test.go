@@ -61,7 +61,7 @@ var countingReasons = []string{"ReasonLimit", "ReasonTooLarge", "ReasonLeasedEls
 var aboutOneReason = map[string]string{
 	"commandsText":       "It names other commands for each reason.",
 	"explainDecision":    "It has another text for each reason.",
-	"decideCheck":        "Only TOO_LARGE depends on the cost of a meter's check.",
+	"awaitCheck":         "Only TOO_LARGE depends on the cost of a meter's check.",
 	"testForDenial":      "It lists the two denials that a leader gives without the log. The log decides all others.",
 	"statusUnderLimit":   "Only TOO_MANY_KEYS depends on the other keys of a policy.",
 	"isOverCountedLimit": "Only TOO_MANY_KEYS takes the place of LIMIT for a count that has started from an estimate.",

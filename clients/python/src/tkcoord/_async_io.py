@@ -10,7 +10,15 @@ from collections.abc import AsyncGenerator, Callable
 import aiohttp
 
 from tkcoord._background import now
-from tkcoord._exchange import IDLE_TIMEOUT, AbandonedError, BrokenError, Exchange, Node, Reply
+from tkcoord._exchange import (
+    IDLE_TIMEOUT,
+    AbandonedError,
+    BrokenError,
+    ConnectError,
+    Exchange,
+    Node,
+    Reply,
+)
 
 # Event loops cannot share connections, so the bounds on calls do not bound the idle connections.
 # Once all pools together keep this many, a new connection is closed after its response, unless its
@@ -197,6 +205,8 @@ class AsyncIO:
         except (aiohttp.ClientError, OSError) as error:
             if timeout.expired():
                 raise AbandonedError from None
+            if isinstance(error, aiohttp.ClientConnectorError):
+                raise ConnectError(error) from error
             raise BrokenError(error) from error
         finally:
             timer.cancel()

@@ -16,15 +16,19 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from tkcoord._background import ThreadSignal, now
-from tkcoord._exchange import IDLE_TIMEOUT, AbandonedError, BrokenError, Exchange, Node, Reply
+from tkcoord._exchange import (
+    IDLE_TIMEOUT,
+    AbandonedError,
+    BrokenError,
+    ConnectError,
+    Exchange,
+    Node,
+    Reply,
+)
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 # The seconds up to which the timeout of a TCP handshake grows.
 _MAX_CONNECT_TIMEOUT = 1.0
-
-
-class ConnectError(BrokenError):
-    """A connection has failed at once, for example because no process listens at the port."""
 
 
 class Connection:

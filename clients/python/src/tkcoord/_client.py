@@ -227,8 +227,12 @@ class AsyncClient:
             if reservation.wait or not allows_outage or not isinstance(error, UnavailableError):
                 admission.receipt.undo_later()
                 raise
-            give_back(cluster, reservation.id, fields)  # Nobody will settle the estimates.
-            return _decide_in_outage(Reservation, admission.fields, on_outage, error)
+            substitute = _decide_in_outage(Reservation, admission.fields, on_outage, error)
+            if substitute.allowed:
+                give_back(cluster, reservation.id, fields)  # Nobody will settle the estimates.
+            else:
+                admission.receipt.undo_later()
+            return substitute
         return reservation
 
     async def settle(self, reservation_id: str, cost: int | Sequence[int]) -> Settlement:

@@ -20,6 +20,7 @@ from tkcoord._exchange import (
     USABLE_STATES,
     AbandonedError,
     BrokenError,
+    ConnectError,
     Exchange,
     Node,
     run_blocking,
@@ -52,7 +53,7 @@ _LEADER_PROBE_INTERVAL = 1.0
 _FIRST_BACKOFF, _MAX_BACKOFF = 0.025, 1.0
 _WARNING_INTERVAL = 10.0
 # The most requests that wait for a retry in the background.
-_MAX_UNDELIVERED = 10_000
+_MAX_UNDELIVERED = 20_000
 # The numbers of threads for those retries, and for renewals, which must not queue behind them.
 _RETRY_THREADS, _RENEWAL_THREADS = 16, 64
 # How long a process that exits waits for its undelivered requests.
@@ -165,6 +166,8 @@ class _Call:
             return None
         except BrokenError as error:
             node.note_broken(error)
+            if request.receipt and isinstance(error, ConnectError):
+                request.receipt.note_unsent()
             return None
         nodes.record_response(node, response)
         if request.receipt:
@@ -362,7 +365,7 @@ class Cluster:
                 response = self.call_in_background(request)
             except Error as error:
                 retry_at = now() + _MAX_BACKOFF
-                is_transient = isinstance(error, UnavailableError) and not self.nodes.is_closed
+                is_transient = request.is_transient(error) and not self.nodes.is_closed
                 if is_transient and retry_at < request.deadline:
                     self.timer.call_at(retry_at, functools.partial(self._retries.submit, retry))
                     return
@@ -371,10 +374,12 @@ class Cluster:
             request.finish(response)
             self.undelivered.discard(request)
 
+        # Undos are retried for longest, and must leave room for debits and settlements.
+        bound = _MAX_UNDELIVERED // 2 if request.is_undo else _MAX_UNDELIVERED
         if now() >= request.deadline:
             log.warning("tkcoord: cannot %s: it is too late for a retry", action)
-        elif len(self.undelivered) >= _MAX_UNDELIVERED:
-            self.warn("cannot %s: %d other requests wait for a retry", action, _MAX_UNDELIVERED)
+        elif len(self.undelivered) >= bound:
+            self.warn("cannot %s: %d other requests wait for a retry", action, bound)
         else:
             _register_exit_of_worker(os.getpid())
             self.undelivered.add(request)
@@ -420,7 +425,9 @@ def _finish_deliveries() -> None:
     while (left := sum(len(cluster.undelivered) for cluster in clusters)) and now() < deadline:
         time.sleep(0.01)
     if left:
-        log.warning("tkcoord: exiting before %d debits, settlements, undos or releases end", left)
+        log.warning(
+            "tkcoord: exiting with %d unfinished debits, settlements, undos or releases", left
+        )
 
 
 @functools.cache

@@ -109,6 +109,10 @@ class BrokenError(Exception):
         self.is_local = isinstance(cause, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE)
 
 
+class ConnectError(BrokenError):
+    """A connection has failed at once, for example because no process listens at the port."""
+
+
 class Signal(Protocol):
     """An event for which one caller waits once. Any thread may set it."""
 

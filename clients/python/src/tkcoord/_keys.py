@@ -47,7 +47,7 @@ class AsyncKeys:
     async def top_ups(
         self, policy: str, **fields: Unpack[options.ListTopUpsOptions]
     ) -> models.TopUpPage:
-        """Returns a page of the top-ups that have a reference."""
+        """Returns a page of the top-ups that the cluster remembers."""
         return await self._read(models.TopUpPage, "/v1/keys/topups", policy=policy, **fields)
 
     async def set(

@@ -6,8 +6,8 @@ import math
 import time
 
 from tkcoord._background import now, start_thread
-from tkcoord._blocking_io import BLOCKING_IO, ConnectError, Connection
-from tkcoord._exchange import IO, AbandonedError, BrokenError, Exchange, Node, Signal
+from tkcoord._blocking_io import BLOCKING_IO, Connection
+from tkcoord._exchange import IO, AbandonedError, BrokenError, ConnectError, Exchange, Node, Signal
 from tkcoord._request import Request, Response, parse_reply
 from tkcoord._settings import Credentials, Settings
 

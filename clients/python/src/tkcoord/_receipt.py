@@ -5,7 +5,7 @@ from typing import Any
 
 from tkcoord._background import log, now
 from tkcoord._cluster import Cluster
-from tkcoord._errors import Error, UnavailableError, describe
+from tkcoord._errors import APIError, Error, UnavailableError, describe
 from tkcoord._exchange import IO
 from tkcoord._request import Request, Response, is_result
 from tkcoord._sequence import MAX_BATCH_AGE, Batch
@@ -17,7 +17,8 @@ _SHORT_RETENTION = 60.0
 class Receipt:
     """What is needed to undo a check or a reservation. It follows the attempts at that request.
 
-    The owner must end with keep, undo or undo_later, after which the receipt is blank again.
+    The receipt is blank again after keep, undo or undo_later. The owner of a check's receipt must
+    call one of them, because the check's batch stays open until then.
 
     Attributes:
         batch: The batch of a check that is in one, with the check's position and its JSON text.
@@ -51,6 +52,10 @@ class Receipt:
             self._sent_at = sent_at
         self._charges += 1
 
+    def note_unsent(self) -> None:
+        """Takes back the last note_attempt, because no connection was made."""
+        self._charges -= 1
+
     def note_response(self, response: Response) -> None:
         """Must be called with the response to an attempt, if there is one."""
         body = response.body
@@ -80,8 +85,11 @@ class Receipt:
             except UnavailableError:
                 pass  # Either the undo is retried, or its loss has been logged.
             except Error as error:
-                undo.finish(None)
-                log.warning("tkcoord: cannot %s: %s", undo.action, describe(error))
+                if undo.is_transient(error):
+                    self._cluster.deliver_later(undo, undo.action, undo.seconds_left)
+                else:
+                    undo.finish(None)
+                    log.warning("tkcoord: cannot %s: %s", undo.action, describe(error))
 
     def _take_undo(self) -> _Undo | None:
         """Returns the request that undoes the charge, unless there is none, and blanks self."""
@@ -97,7 +105,8 @@ class Receipt:
             fields = self._fields
             undo.action = f"undo a cost of {fields.get('cost', 1)} under {fields.get('policy')}"
             undo.seconds_left = self._sent_at + MAX_BATCH_AGE - now()
-            # A region may divide a stack, and then remembers its sides like request IDs.
+            # A region may split a stack into the root's parts and its own, and remembers each group
+            # like a request ID.
             lasts_long = fields.get("undoable") or (undo.batch and not fields.get("also"))
             retention = MAX_BATCH_AGE if lasts_long else _SHORT_RETENTION
             undo.in_doubt_from = self._sent_at + (0 if self._is_admitted else retention)
@@ -119,6 +128,11 @@ class _Undo(Request):
     seconds_left: float
     in_doubt_from: float
     batch: Batch | None = None
+    is_undo = True
+
+    def is_transient(self, error: Error) -> bool:
+        is_at_home = isinstance(error, APIError) and error.reason == "HOME_UNREACHABLE"
+        return is_at_home or super().is_transient(error)
 
     def finish(self, response: Response | None) -> None:
         if self.batch:

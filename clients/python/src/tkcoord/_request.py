@@ -10,7 +10,7 @@ from urllib.parse import quote, urlencode
 
 from tkcoord._background import now
 from tkcoord._encoding import encode
-from tkcoord._errors import APIError
+from tkcoord._errors import APIError, Error, UnavailableError
 from tkcoord._exchange import Node, Reply
 from tkcoord.models import Problem
 
@@ -40,7 +40,10 @@ class Request:
         is_background: Whether no caller waits for the request, so that an outage does not end it.
         on_line: Unless it is None, it gets each line of a successful response as that arrives.
         receipt: Unless it is None, it is told of each attempt and each response.
+        is_undo: Whether the request undoes another one.
     """
+
+    is_undo = False
 
     def __init__(
         self,
@@ -130,6 +133,10 @@ class Request:
     def is_answered_by(self, response: Response) -> bool:
         """Reports whether a response ends the call."""
         return is_result(response)
+
+    def is_transient(self, error: Error) -> bool:
+        """Reports whether a retry in the background may succeed after a call has raised error."""
+        return isinstance(error, UnavailableError)
 
     def finish(self, response: Response | None) -> None:
         """Is called once a request in the background has its response, or has been given up."""

@@ -34,7 +34,7 @@ class RuleOptions(TypedDict, total=False):
     """Gets the status of the response, and returns True to give the charge back.
 
     The request must have passed a RefusalMiddleware. A policy without fixed windows needs
-    applicationRefunds. The status must come within ten minutes.
+    applicationRefunds. The response must begin within ten minutes.
     """
     on_outage: OnOutage
     """What happens to a request that the cluster cannot decide. By default, it gets 503."""
