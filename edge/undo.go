@@ -24,7 +24,7 @@ const (
 	maxPendingUndos = 10_000
 	// maxUndoCalls bounds the concurrent attempts of those undos.
 	maxUndoCalls = 64
-	// The pause between the attempts of an undo doubles from firstUndoPause to maxUndoPause.
+	// The pause between the attempts of an undo doubles from firstUndoPause to maxUndoPause. It stays short while the edge closes.
 	firstUndoPause, maxUndoPause = 50 * time.Millisecond, 2 * time.Second
 	// closePollInterval is how often a closing edge looks whether its undos are done.
 	closePollInterval = 5 * time.Millisecond
@@ -133,19 +133,19 @@ func (u *undoer) undoLater(r *receipt) {
 func (u *undoer) retry(r *receipt) error {
 	ctx, cancel := context.WithDeadline(u.closed, r.SentAt.Add(longRetention))
 	defer cancel()
-	err, closing := errForgotten, u.closing.Done()
+	err, closing, maxPause := errForgotten, u.closing.Done(), maxUndoPause
 	if u.closed.Err() != nil {
 		err = ErrClosed
 	}
-	for pause := firstUndoPause; ctx.Err() == nil; pause = min(2*pause, maxUndoPause) {
+	for pause := firstUndoPause; ctx.Err() == nil; pause = min(2*pause, maxPause) {
 		err = u.attemptWithSlot(ctx, r)
 		if !isTransient(err) {
 			break
 		}
 		select {
 		case <-time.After(retryDelay(err, pause)):
-		case <-closing: // The remaining time is short.
-			pause, closing = firstUndoPause, nil
+		case <-closing:
+			closing, maxPause = nil, 2*firstUndoPause
 		case <-ctx.Done():
 		}
 	}

@@ -234,10 +234,11 @@ func TestManyUndoableChecksInProgress(t *testing.T) {
 	runUndoTest(t, edge.FailClosed, func(t *undoTest) {
 		checks := make([]*edge.UndoableCheck, 1100)
 		for i := range checks {
-			var err error
-			if checks[i], err = t.quota.CheckUndoable(t.Context(), []string{"ann", "bob"}[i%2], 1); err != nil || !checks[i].Allowed {
-				t.Fatalf("check %d: got %+v, %v", i, checks[i].Decision, err)
+			c, err := t.quota.CheckUndoable(t.Context(), []string{"ann", "bob"}[i%2], 1)
+			if err != nil || !c.Allowed {
+				t.Fatalf("check %d: got %+v, %v", i, c.Decision, err)
 			}
+			checks[i] = c
 		}
 		time.Sleep(5 * time.Minute)
 		checks[0].Keep()

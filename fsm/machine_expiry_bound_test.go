@@ -313,7 +313,9 @@ func (j workJournal) runRootCommands() {
 	j.run(&RenewPermits{ID: withPermits})
 	j.run(&Settle{ID: withPermits, Costs: []int64{1}})
 	j.run(&Idempotent{Key: IdempotencyKey{0: 1}, Command: NewCheck("window", 1, "0")})
-	j.run(&Undo{&Idempotent{Key: IdempotencyKey{0: 1}, Command: NewCheck("window", 1, "0")}})
+	undone := &Idempotent{Key: IdempotencyKey{0: 2}, Command: &Charge{Parts: []Part{{Policy: "window", Key: "0", Cost: 1}}}}
+	j.run(undone)
+	j.run(&Undo{undone})
 	j.run(j.firstBatch(SequenceID{0: 1}))
 	j.run(EndSequence{SequenceID{0: 1}})
 	j.run(OnBehalfOf("shop", &Admit{Policy: "slots"}))

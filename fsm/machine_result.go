@@ -51,7 +51,7 @@ var (
 	// ErrUnsupported means that the policy exists but does not serve the operation.
 	ErrUnsupported = errors.New("not supported by this kind of policy")
 	// ErrOtherRequest means that an idempotency key was already used for a different command.
-	ErrOtherRequest = errors.New("this idempotency key was used for another request")
+	ErrOtherRequest = errors.New("this idempotency key or request ID was used for another request")
 )
 
 // ErrNotInitialized means that the cluster has not been bootstrapped. Apply halts with it if the

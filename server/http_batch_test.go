@@ -328,6 +328,10 @@ func TestCheckIsDecidedWithoutRoomToRememberIt(t *testing.T) {
 		if got := s.post("/v1/check", waiting); !strings.Contains(got, "EXHAUSTED") {
 			s.Errorf("a waiting check, which needs its ID, got %s", got)
 		}
+		const undoable = `{"policy": "exact", "key": "k", "request_id": "c", "undoable": true}`
+		if got := s.post("/v1/check", undoable); !strings.Contains(got, "EXHAUSTED") {
+			s.Errorf("an undoable check, which needs its ID, got %s", got)
+		}
 		unremembered := 0.0
 		for _, n := range s.near.Nodes {
 			unremembered += metricOf(s.T, n, "tkcoord_checks_unremembered_total")

@@ -222,7 +222,7 @@ func TestSteps(t *testing.T) {
 		},
 		{
 			name: "two owners in a batch", request: "own root", once: Once{Batch: batch, Position: 4},
-			want: "log own root, root root once ab/2/3/4/inherited stored, log own once ab/2/3/4/own stored: admitted",
+			want: "log own root, root root once \x01ab/2/3/4/inherited stored, log own once \x01ab/2/3/4/own stored: admitted",
 		},
 		{name: "alternatives of two owners", request: "own? root?", want: ": error"},
 		{name: "alternatives of the root", request: "own root/full? root2?", want: "log tests own, root root root2, log own: admitted"},

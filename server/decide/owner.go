@@ -174,10 +174,10 @@ func (d *Decider) execute(ctx context.Context, q *request) (Result, error) {
 }
 
 // send passes q to a method of Cluster or Node. If the cluster has no room for the response to an optional
-// idempotency key, send removes the key from q and tries again.
+// idempotency key, send removes the key from q and tries again. An undoable request fails instead, because its undo would need that key.
 func (d *Decider) send(ctx context.Context, q *request, to func(context.Context, *Request) (Result, error)) (Result, error) {
 	res, err := to(ctx, &q.Request)
-	if !q.Once.IsOptional || q.Once.Key == "" || !errors.Is(err, fsm.ErrExhausted) {
+	if !q.Once.IsOptional || q.Once.Key == "" || q.Undoable || !errors.Is(err, fsm.ErrExhausted) {
 		return res, err
 	}
 	if q.Once.IsRequestID {

@@ -65,7 +65,7 @@ func (r *Router) confineCounts(c *Call, adjustment *fsm.AdjustKey) error {
 		case !usable.Contains(other):
 			return rpcerr.Forbidden(subject + " is not among the policies of the caller")
 		case c.KeyChange.envoyRefund != nil && !e.ApplicationRefunds:
-			return fmt.Errorf("%s has neither `applicationRefunds: true` nor an Envoy rule with refunds, so %w", subject, fsm.ErrRefundNotAllowed)
+			return fmt.Errorf("%s has neither applicationRefunds nor an Envoy rule with refunds, so %w", subject, fsm.ErrRefundNotAllowed)
 		}
 	}
 	return nil

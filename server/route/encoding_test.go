@@ -42,7 +42,9 @@ func newFullCall(t *testing.T, number uint32) *Call {
 		Deadline: time.Now().Add(time.Minute), PollEnd: time.Now().Add(time.Second), Arrival: 8, IsDefault: true, Withdraws: true,
 	}
 	c, op := &check.Call, operations[number]
-	if !methods.IsCharge(op.method) {
+	if number == undoOperation {
+		c.Request = UndoCall{check}
+	} else if !methods.IsCharge(op.method) {
 		var err error
 		c, err = op.decode(&tkcoordv1.Call{Request: []byte{0xf8, 0x7f, 1}}) // Every message keeps this unknown field.
 		if err != nil {
@@ -86,6 +88,9 @@ func testCallsAreForwardedCompletely(t *testing.T) {
 		}
 		if c, isCharge := got.Request.(*ChargeCall); isCharge {
 			c.receivedAt, sent.Request.(*ChargeCall).sentAt = time.Time{}, time.Time{}
+		}
+		if c, isUndo := got.Request.(UndoCall); isUndo {
+			c.receivedAt, sent.Request.(UndoCall).sentAt = time.Time{}, time.Time{}
 		}
 		if !reflect.DeepEqual(got, sent) {
 			t.Errorf("%s: got %+v, want %+v", sent.method, got.Request, sent.Request)

@@ -24,7 +24,7 @@ func TestOperations(t *testing.T) {
 		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8,
 		"CheckMany": 9, "Exchange": 10, "Acquire": 11, "ReleaseTicket": 12, "EndSequence": 15,
 		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20, "Charge": 21, "Settle": 22,
-		"RevokeTopUp": 23, "CancelReservation": 24, "PauseKey": 27, "RenewPermits": 25,
+		"RevokeTopUp": 23, "CancelReservation": 24, "PauseKey": 27, "RenewPermits": 25, "Undo": 29,
 	}
 	found := 0
 	for _, file := range []protoreflect.FileDescriptor{

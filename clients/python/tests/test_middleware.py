@@ -297,6 +297,13 @@ def test_refund_that_cannot_work_is_an_error(serve: Serve, client: tkcoord.Clien
         assert client.keys.get(policy, "ann").used == 0
 
 
+def test_faulty_refund_if(client: tkcoord.Client, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(TypeError, match="async"):
+        tkcoord.fastapi.rate_limit("quota", refund_if=asyncio.sleep)  # type: ignore[arg-type]
+    assert serve_asgi(lambda: 200, "quota", refund_if=lambda status: 1 / 0)().status_code == 200
+    assert "refund_if has failed" in caplog.text
+
+
 def test_refund_takes_back_only_its_own_charge(client: tkcoord.Client) -> None:
     def fail_after_another_check() -> int:
         client.check("included", "ann", 3)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Protocol, Self
 
+from tkcoord._background import log
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import ConfigError, RefusalError
 from tkcoord._exchange import IO, run_blocking
@@ -184,6 +185,8 @@ class ResponseScope:
             try:
                 if refund_if(status):
                     await receipt.undo(io)
+            except Exception:  # The work is done, so its response must still be sent.
+                log.exception("tkcoord: refund_if has failed, so the request stays charged")
             finally:
                 receipt.keep()
 

@@ -1,6 +1,7 @@
 """How the middleware of all frameworks charges a request."""
 
 import functools
+import inspect
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, TypedDict
 
@@ -85,6 +86,8 @@ class Rule:
         self._refund_if = options.get("refund_if")
         if self._refund_if is not None and not callable(self._refund_if):
             raise TypeError("refund_if must be a function, such as lambda status: status >= 400")
+        if inspect.iscoroutinefunction(self._refund_if):
+            raise TypeError("the function for refund_if must not be async")
         client = options.get("client") or AsyncClient()
         client = client._async if isinstance(client, Client) else client
         ios: list[IO] = [ASYNC_IO, BLOCKING_IO]
