@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"reflect"
+	"strings"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -73,6 +74,9 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 			m.sweepCursor, other.policyVersion = 0, m.policyVersion // These fields are not part of an image.
 			forgetUsageGaps(m)
 			got, want := one(t, other, stamp, c), one(t, m, stamp, c)
+			if strings.Contains(fmt.Sprint(want.Err), "--max-state-bytes") {
+				return // An image has no earlier versions of the policies, which count against that bound.
+			}
 			if got, want := inFull(c, got), inFull(c, want); got != want {
 				t.Fatalf("%+v at %d: got %s, want %s", c, stamp, got, want)
 			}
