@@ -3,5 +3,5 @@ models: [jepsen/bubble]
 edits:
   - package: edge
     declaration: undoer.keepOrUndo
-    replace: "case isServed:"
-    code: "case isServed || BUG:"
+    replace: "r == nil || isServed"
+    code: "r == nil || isServed || BUG"
