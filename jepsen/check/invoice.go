@@ -90,7 +90,10 @@ func invoice(x *Case, p *problems) {
 	lines := make(map[history.Budget]InvoiceLine)
 	for _, l := range x.Invoice.Lines {
 		b := history.Budget{Policy: l.Policy, Key: l.Key}
-		lines[b], accounts[b] = l, accounts[b]
+		lines[b] = l
+		if _, ok := accounts[b]; !ok { // No client has used this key, so nothing must be billed.
+			accounts[b] = account{}
+		}
 	}
 	var served, drawn, doubtful, excess, exactUnits int64
 	for _, b := range slices.SortedFunc(maps.Keys(accounts), func(a, b history.Budget) int { return cmp.Compare(a.String(), b.String()) }) {

@@ -114,7 +114,7 @@ func (c *ChargeCall) result(err error) (decide.Result, error) {
 	case err != nil:
 		return decide.Result{}, err
 	case c.number == undoOperation:
-	case len(c.charged.Decisions) != len(c.charge.Parts): // A caller has made the hashes of two requests collide.
+	case len(c.charged.Decisions) != len(c.charge.Parts): // The fingerprints of stored responses rule this out.
 		return decide.Result{}, fsm.ErrOtherRequest
 	}
 	res := c.charged
