@@ -6,7 +6,6 @@ import math
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,21 +14,21 @@ import tkcoord
 from tkcoord import AsyncClient, Client, LocalLimit, _receipt, testing
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._blocking_io import BLOCKING_IO
-from tkcoord._cluster import _clusters
+from tkcoord._cluster import find_cluster
 from tkcoord._exchange import Exchange, Node, Reply
 
 CHARGES = ("/v1/check", "/v1/checks", "/v1/reservations")
 
 
-def await_condition(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+def count_undos() -> int:
+    return len(find_cluster(AsyncClient()._settings).undelivered)
 
 
 def await_undos() -> None:
-    await_condition(lambda: not any(cluster.undelivered for cluster in _clusters.values()))
+    deadline = time.monotonic() + 60
+    while count_undos():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
 
 
 def begin_sequence(client: Client) -> None:
@@ -161,7 +160,7 @@ def test_request_that_has_reached_no_node_needs_no_undo(tkcoord_node: testing.No
     tkcoord_node.stop()
     with pytest.raises(tkcoord.UnavailableError):
         asyncio.run(AsyncClient().check("quota", "ann"))
-    assert not any(cluster.undelivered for cluster in _clusters.values())
+    assert count_undos() == 0
 
 
 def test_undo_outlasts_an_unreachable_home(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
