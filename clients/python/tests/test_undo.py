@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import tkcoord
-from tkcoord import AsyncClient, Client, LocalLimit, _receipt, testing
+from tkcoord import AsyncClient, Client, LocalLimit, _cluster, _receipt, testing
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._cluster import find_cluster
@@ -21,7 +21,7 @@ CHARGES = ("/v1/check", "/v1/checks", "/v1/reservations")
 
 
 def count_undos() -> int:
-    return len(find_cluster(AsyncClient()._settings).undelivered)
+    return find_cluster(AsyncClient()._settings).count_undelivered()
 
 
 def await_undos() -> None:
@@ -179,3 +179,16 @@ def test_undo_outlasts_an_unreachable_home(client: Client, monkeypatch: pytest.M
         client.check("quota", "ann")
     await_undos()
     assert (refusals, client.keys.get("quota", "ann").used) == ([], 0)
+
+
+def test_undos_leave_room_for_debits(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(node: Node, request: Exchange) -> Reply:
+        raise tkcoord.UnavailableError("no response has come in time")
+
+    monkeypatch.setattr(_cluster, "_MAX_UNDELIVERED", 1)
+    monkeypatch.setattr(BLOCKING_IO, "exchange", fail)
+    assert not client.check("quota", "ann", 2, on_outage=LocalLimit(1, period=60)).allowed
+    assert count_undos() == 1
+    with pytest.raises(tkcoord.UnavailableError) as outage:
+        client.debit("tokens", "ann", 1)
+    assert outage.value.is_retried

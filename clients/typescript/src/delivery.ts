@@ -17,9 +17,8 @@ const SCHEDULES = {
   // A permit does not expire while there is no leader. It does expire after the process has exited.
   release: { totalMs: 300_000, afterSentMs: 300_000, keepsProcess: false },
 };
-const MAX_PENDING = 20_000;
-/** Undos are retried for longest, and must leave room for debits and settlements. */
-const MAX_PENDING_FOR_UNDO = MAX_PENDING / 2;
+/** Undos have this bound to themselves, so that they cannot crowd out debits and settlements. */
+const MAX_PENDING = 10_000;
 /** After an outage, the backlog must leave most of the client's slots to the users' requests. */
 const MAX_CONCURRENT_RETRIES = 32;
 const RETRY_PAUSE_MS = 250;
@@ -80,7 +79,7 @@ function isTransient(error: unknown): boolean {
 /** The pending retries of one cluster. */
 class Backlog {
   readonly #slots = new Slots(MAX_CONCURRENT_RETRIES);
-  #pending = 0;
+  readonly #pending = { undos: 0, others: 0 };
   #dropped = 0;
   #warnedAt = LONG_AGO;
 
@@ -91,14 +90,15 @@ class Backlog {
    * result is false if there will be no retry.
    */
   add(delivery: Delivery, error: unknown, { waitUntil }: Settings): boolean {
-    const isFull = this.#pending >= (delivery.kind === "undo" ? MAX_PENDING_FOR_UNDO : MAX_PENDING);
+    const group = delivery.kind === "undo" ? "undos" : "others";
+    const isFull = this.#pending[group] >= MAX_PENDING;
     if (isFull || now() >= delivery.deadline) {
-      this.end(delivery, isFull ? `${this.#pending} are pending` : "its time has run out");
+      this.end(delivery, isFull ? `${MAX_PENDING} are pending` : "its time has run out");
       return false;
     }
-    this.#pending++;
+    this.#pending[group]++;
     const retries = this.#retry(delivery, error).then((failure) => {
-      this.#pending--;
+      this.#pending[group]--;
       this.end(delivery, failure);
     });
     if (delivery.kind === "undo") finishBeforeExit(retries);

@@ -53,7 +53,7 @@ _LEADER_PROBE_INTERVAL = 1.0
 _FIRST_BACKOFF, _MAX_BACKOFF = 0.025, 1.0
 _WARNING_INTERVAL = 10.0
 # The most requests that wait for a retry in the background.
-_MAX_UNDELIVERED = 20_000
+_MAX_UNDELIVERED = 10_000
 # The numbers of threads for those retries, and for renewals, which must not queue behind them.
 _RETRY_THREADS, _RENEWAL_THREADS = 16, 64
 # How long a process that exits waits for its undelivered requests.
@@ -255,7 +255,6 @@ class Cluster:
         timer: Schedules renewals and retries.
         renewals: The threads that renew permits.
         leases: The leases of the open reservations with permits, by the ID of the reservation.
-        undelivered: The requests that are being retried in the background.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -263,7 +262,9 @@ class Cluster:
         self.lost_turns = LostTurns()
         self.timer, self.renewals = Timer(), Workers(_RENEWAL_THREADS)
         self.leases: WeakValueDictionary[str, Lease] = WeakValueDictionary()
-        self.undelivered: set[Request] = set()
+        # The requests in the background. Undos must not crowd out debits and settlements.
+        self._undos: set[Request] = set()
+        self._others: set[Request] = set()
         self.timeout, self.sequences = settings.timeout, Sequences()
         self.checks, self.lacks_room_until = 0, -math.inf
         self._retries = Workers(_RETRY_THREADS)
@@ -358,6 +359,7 @@ class Cluster:
         A failure is logged as "cannot ACTION". The result is False if the request is not sent.
         """
         request.set_timeout(seconds)
+        backlog = self._undos if request.is_undo else self._others
 
         def retry() -> None:
             response = None
@@ -372,21 +374,23 @@ class Cluster:
                 if not self.nodes.is_closed:
                     log.warning("tkcoord: cannot %s: %s", action, describe(error))
             request.finish(response)
-            self.undelivered.discard(request)
+            backlog.discard(request)
 
-        # Undos are retried for longest, and must leave room for debits and settlements.
-        bound = _MAX_UNDELIVERED // 2 if request.is_undo else _MAX_UNDELIVERED
         if now() >= request.deadline:
             log.warning("tkcoord: cannot %s: it is too late for a retry", action)
-        elif len(self.undelivered) >= bound:
-            self.warn("cannot %s: %d other requests wait for a retry", action, bound)
+        elif len(backlog) >= _MAX_UNDELIVERED:
+            self.warn("cannot %s: %d other requests wait for a retry", action, _MAX_UNDELIVERED)
         else:
             _register_exit_of_worker(os.getpid())
-            self.undelivered.add(request)
+            backlog.add(request)
             self._retries.submit(retry)
             return True
         request.finish(None)
         return False
+
+    def count_undelivered(self) -> int:
+        """Returns the number of requests that deliver_later has not finished."""
+        return len(self._undos) + len(self._others)
 
     def warn(self, template: str, *values: object) -> None:
         """Logs a warning, unless one with the same template was logged a short time ago."""
@@ -422,7 +426,7 @@ def forget_cluster(settings: Settings) -> None:
 def _finish_deliveries() -> None:
     clusters = [cluster for (pid, _), cluster in list(_clusters.items()) if pid == os.getpid()]
     deadline = now() + _EXIT_TIMEOUT
-    while (left := sum(len(cluster.undelivered) for cluster in clusters)) and now() < deadline:
+    while (left := sum(cluster.count_undelivered() for cluster in clusters)) and now() < deadline:
         time.sleep(0.01)
     if left:
         log.warning(
