@@ -192,3 +192,32 @@ def test_undos_leave_room_for_debits(client: Client, monkeypatch: pytest.MonkeyP
     with pytest.raises(tkcoord.UnavailableError) as outage:
         client.debit("tokens", "ann", 1)
     assert outage.value.is_retried
+
+
+def test_reservation_that_a_local_limit_denies_after_its_grant_is_undone(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exchange = BLOCKING_IO.exchange
+
+    async def lose_permits(node: Node, request: Exchange) -> Reply:
+        if request.target.endswith("/renew"):
+            raise tkcoord.UnavailableError("no response has come in time")
+        reply = await exchange(node, request)
+        if request.target == "/v1/reservations":
+            assert client.keys.get("quota", "ann").used == 2
+            time.sleep(1)  # noqa: ASYNC251
+        return reply
+
+    monkeypatch.setattr(BLOCKING_IO, "exchange", lose_permits)
+    reservation = client.open_reservation(
+        "quota",
+        "ann",
+        2,
+        final=True,
+        also=[{"policy": "exports", "key": "ann"}],
+        permit_ttl=1,
+        on_outage=LocalLimit(1, period=60),
+    )
+    assert not reservation.allowed
+    await_undos()
+    assert client.keys.get("quota", "ann").used == 0

@@ -112,3 +112,35 @@ test("an undo outlasts an unreachable home", async (t) => {
   await awaitKey("quota", ({ used }) => used === 0);
   assert.equal(refusals.length, 0);
 });
+
+test("a reservation that a local limit denies after its grant is undone", async (t) => {
+  interceptCalls(t, async ({ path }, call) => {
+    if (path.endsWith("/renew")) throw new UnavailableError("no response has come", "UNAVAILABLE");
+    const response = await call();
+    if (path === "/v1/reservations") {
+      assert.equal((await client.keys.get("quota", "ann")).used, 2);
+      await setTimeout(1000);
+    }
+    return response;
+  });
+  const reservation = await client.openReservation("quota", "ann", 2, {
+    final: true,
+    also: [{ policy: "exports", key: "ann" }],
+    permitTtlMs: 1000,
+    onOutage: { limit: 1, periodMs: 60_000 },
+  });
+  assert(!reservation.allowed);
+  await awaitKey("quota", ({ used }) => used === 0);
+});
+
+test("undos leave room for debits in the backlog", async (t) => {
+  const warnings = collectWarnings(t);
+  interceptCalls(t, async ({ receipt }) => {
+    receipt?.noteAttempt(performance.now());
+    throw new UnavailableError("no response has come in time", "UNAVAILABLE");
+  });
+  const reserve = () => assert.rejects(client.openReservation("exact", "ann", 1), UnavailableError);
+  await Promise.all(Array.from({ length: 10_005 }, reserve));
+  assert.match(String(warnings), /10000 are pending/);
+  await assert.rejects(client.debit("tokens", "ann", 1), { isRetried: true });
+});
