@@ -26,8 +26,6 @@ const (
 	maxUndoCalls = 64
 	// The pause between the attempts of an undo doubles from firstUndoPause to maxUndoPause. It stays short while the edge closes.
 	firstUndoPause, maxUndoPause = 50 * time.Millisecond, 2 * time.Second
-	// closePollInterval is how often a closing edge looks whether its undos are done.
-	closePollInterval = 5 * time.Millisecond
 )
 
 // errForgotten is the error of an undo that has not found its request, although the cluster may have charged it.
@@ -66,12 +64,14 @@ type undoer struct {
 	beginClosing, markClosed context.CancelFunc
 	// requests counts the requests in progress that may yet need an undo, and pending counts the undos in the background.
 	requests, pending atomic.Int64
+	// drained has an element if one of those counts has fallen to zero since close or abandon last looked.
+	drained chan struct{}
 	// calls has one element for each attempt in the background.
 	calls chan struct{}
 }
 
 func newUndoer(e *Edge) *undoer {
-	u := &undoer{edge: e, calls: make(chan struct{}, maxUndoCalls)}
+	u := &undoer{edge: e, drained: make(chan struct{}, 1), calls: make(chan struct{}, maxUndoCalls)}
 	u.closing, u.beginClosing = context.WithCancel(context.Background())
 	u.closed, u.markClosed = context.WithCancel(context.Background())
 	return u
@@ -79,7 +79,17 @@ func newUndoer(e *Edge) *undoer {
 
 // beginRequest makes Edge.Close wait until endRequest is called, so that the request can start its undo first.
 func (u *undoer) beginRequest() { u.requests.Add(1) }
-func (u *undoer) endRequest()   { u.requests.Add(-1) }
+func (u *undoer) endRequest()   { u.decrement(&u.requests) }
+
+// decrement lowers u.requests or u.pending.
+func (u *undoer) decrement(count *atomic.Int64) {
+	if count.Add(-1) == 0 {
+		select {
+		case u.drained <- struct{}{}:
+		default:
+		}
+	}
+}
 
 // keepOrUndo keeps the charge of a request if isServed is true, and otherwise undoes it in the background. r may be nil.
 func (u *undoer) keepOrUndo(r *receipt, isServed bool) {
@@ -108,7 +118,8 @@ func (u *undoer) undoNow(ctx context.Context, r *receipt) (isGivenBack bool, err
 			return u.attempt(ctx, r)
 		})
 	}
-	if err != nil && (ctx.Err() != nil || errors.Is(err, ErrClosed) || isTransient(err)) {
+	wasInterrupted := err != nil && (ctx.Err() != nil || errors.Is(err, ErrClosed))
+	if wasInterrupted || isTransient(err) {
 		u.undoLater(r)
 	} else {
 		u.finish(r, err)
@@ -119,12 +130,12 @@ func (u *undoer) undoNow(ctx context.Context, r *receipt) (isGivenBack bool, err
 // undoLater undoes a request in the background, and logs a failure.
 func (u *undoer) undoLater(r *receipt) {
 	if u.pending.Add(1) > maxPendingUndos {
-		u.pending.Add(-1)
+		u.decrement(&u.pending)
 		u.finish(r, fmt.Errorf("%d other undos wait for the cluster", maxPendingUndos))
 		return
 	}
 	go func() { // The goroutine ends with u.closed, and undoer.abandon waits for it.
-		defer u.pending.Add(-1)
+		defer u.decrement(&u.pending)
 		u.finish(r, u.retry(r))
 	}()
 }
@@ -206,7 +217,10 @@ func (u *undoer) finish(r *receipt, err error) {
 func (u *undoer) close(ctx context.Context) error {
 	u.beginClosing()
 	for u.requests.Load()+u.pending.Load() > 0 && ctx.Err() == nil {
-		time.Sleep(closePollInterval)
+		select {
+		case <-u.drained:
+		case <-ctx.Done():
+		}
 	}
 	left := u.pending.Load()
 	u.abandon()
@@ -221,7 +235,7 @@ func (u *undoer) abandon() {
 	u.beginClosing()
 	u.markClosed()
 	for u.pending.Load() > 0 {
-		time.Sleep(closePollInterval)
+		<-u.drained
 	}
 }
 

@@ -18,7 +18,7 @@ const (
 
 // LostTurns warns once if a process keeps learning of its turns too late. It is safe for concurrent use.
 type LostTurns struct {
-	// Log must be set before the first use.
+	// Log gets the warning, unless it is nil. It must not change after the first use.
 	Log *slog.Logger
 
 	mu         sync.Mutex
@@ -44,7 +44,7 @@ func (t *LostTurns) noteLost(policy string, lateness time.Duration) {
 	if now := time.Now(); now.Sub(t.lostAt) >= stallLength {
 		t.lost, t.lostAt = t.lost+1, now
 	}
-	if t.lost >= lossesForWarning && !t.hasWarned {
+	if t.lost >= lossesForWarning && !t.hasWarned && t.Log != nil {
 		t.hasWarned = true
 		t.Log.Warn("this process keeps losing turns, because it reads their responses too late: it may lack processor time, or "+
 			"have an unsteady connection. A lost turn goes back to quotas, but lowers the rate of calls",

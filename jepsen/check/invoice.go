@@ -105,7 +105,8 @@ func invoice(x *Case, p *problems) {
 		}
 		// Open reservations may hold a part of the balance. A key that has drawn nothing may have been abandoned before its top-up.
 		purchased := accounts[history.Budget{Policy: l.Then, Key: l.Key}].purchased
-		if held := purchased - l.Drawn - l.Balance; l.Then != "" && billed > 0 && (held < 0 || held > l.Reserved) {
+		held, hasBalance := purchased-l.Drawn-l.Balance, l.Then != "" && billed > 0
+		if hasBalance && (held < 0 || held > l.Reserved) {
 			p.add(at, "%s has the balance %d, but has bought %d units and was billed %d of them", b, l.Balance, purchased, l.Drawn)
 		}
 		served, drawn, doubtful, excess = served+a.served, drawn+l.Drawn, doubtful+a.doubtful, excess+billed-a.served

@@ -123,7 +123,11 @@ func (b *oracle) countsNow(e *publicEffect, part *fsm.Part, now clock.Millis) bo
 		return p.Cadence.At(e.now) == p.Cadence.At(now)
 	}
 	w := b.open[countOf(&p, part.Key)]
-	return w != nil && (w.OpenedAt <= e.index || w.Loaded && w.Start <= e.now)
+	if w == nil {
+		return false
+	}
+	// The entry that opened a window is not known if the window began in a gap of the log.
+	return w.OpenedAt <= e.index || w.Loaded && w.Start <= e.now
 }
 
 // giveBack takes the cost of part off the current window, as far as resets and refunds have not, and returns the number of units.

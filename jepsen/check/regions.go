@@ -38,7 +38,8 @@ func (x *Case) allAdmissions() (all []admission) {
 		}
 	}
 	for _, o := range x.ops {
-		if o.Kind != history.KindPublic || o.Outcome != history.OK || o.IsUndone || o.Public.Method == history.Peek {
+		isAnsweredCharge := o.Kind == history.KindPublic && o.Outcome == history.OK && o.Public.Method != history.Peek
+		if !isAnsweredCharge || o.IsUndone {
 			continue
 		}
 		if p := x.Replayed.Policies[o.Public.Policy]; !p.Serves(policy.Lease) || refills(p) {

@@ -4,7 +4,6 @@ package acceptance
 
 import (
 	"context"
-	"log/slog"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -108,7 +107,7 @@ func TestTurnsThatALinkHasDelayedAreNotUsed(t *testing.T) {
 					return attempt(ctx, charges)
 				}
 				undo := func(ctx context.Context, r *nodeclient.Receipt) { _, _ = charges.Undo(ctx, r.Undo) } // The link may be cut.
-				losses := &nodeclient.LostTurns{Log: slog.New(slog.DiscardHandler)}
+				losses := new(nodeclient.LostTurns)
 				parts := []*tkcoordv1.ChargePart{{Policy: "api", Key: "k", Cost: 1}}
 				req := &tkcoordv1.ChargeRequest{Parts: parts, WaitMs: new(int64(60_000))}
 				admitted, stop := startWorkers(t, 15, func(ctx context.Context, _ int) error {

@@ -177,7 +177,8 @@ func (d *Decider) execute(ctx context.Context, q *request) (Result, error) {
 // idempotency key, send removes the key from q and tries again. An undoable request fails instead, because its undo would need that key.
 func (d *Decider) send(ctx context.Context, q *request, to func(context.Context, *Request) (Result, error)) (Result, error) {
 	res, err := to(ctx, &q.Request)
-	if !q.Once.IsOptional || q.Once.Key == "" || q.Undoable || !errors.Is(err, fsm.ErrExhausted) {
+	canDropKey := q.Once.Key != "" && q.Once.IsOptional && !q.Undoable
+	if !canDropKey || !errors.Is(err, fsm.ErrExhausted) {
 		return res, err
 	}
 	if q.Once.IsRequestID {

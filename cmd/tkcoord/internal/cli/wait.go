@@ -2,8 +2,6 @@ package cli
 
 import (
 	"context"
-	"log/slog"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -38,7 +36,7 @@ const undoTimeout = time.Second
 // request that the cluster could not decide is an error.
 func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
 	client := nodeclient.WaitingClient{
-		Clock: new(nodeclient.NodeClock), Losses: &nodeclient.LostTurns{Log: slog.New(slog.DiscardHandler)}, Undo: c.undo,
+		Clock: new(nodeclient.NodeClock), Losses: new(nodeclient.LostTurns), Undo: c.undo,
 		Call: func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
 			return callCharges(ctx, c, attempt)
 		},
@@ -50,8 +48,8 @@ func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkc
 		},
 	}
 	res, err := client.Charge(ctx, req)
-	isIncurred := slices.ContainsFunc(req.Parts, (*tkcoordv1.ChargePart).GetIncurred)
-	if client.Receipt != nil && !res.GetDecision().GetAllowed() && req.Mode == tkcoordv1.ChargeMode_CHARGE_MODE_UNSPECIFIED && !isIncurred {
+	mayBeChargedInVain := client.Receipt != nil && !res.GetDecision().GetAllowed()
+	if mayBeChargedInVain && canBeUndone(req) {
 		c.undo(ctx, client.Receipt)
 	}
 	switch {
@@ -61,6 +59,12 @@ func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkc
 		return nil, errInterrupted
 	}
 	return nil, err
+}
+
+// canBeUndone reports whether an undo may name req. An invalid request was never charged.
+func canBeUndone(req *tkcoordv1.ChargeRequest) bool {
+	charge, err := wire.ChargeFromProto(req)
+	return err == nil && charge.CanBeUndone()
 }
 
 // undo tries to give back a request, even if ctx has ended. After a failure, the request may stay charged, as its own error says.
