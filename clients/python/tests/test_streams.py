@@ -244,7 +244,8 @@ def test_abandoned_blocks_end_from_the_inside_out(
     end = Resource.end
 
     async def record_end(resource: Resource[Any], *args: Any) -> None:
-        ended.put(resource)
+        if resource in entered:  # The garbage collector may close a generator of an earlier test.
+            ended.put(resource)
         await end(resource, *args)
 
     def generate() -> Iterator[bytes]:
