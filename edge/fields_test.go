@@ -17,7 +17,6 @@ import (
 func TestKeyStatusDropsNoField(t *testing.T) {
 	fields.CheckConversion(t, func() *tkcoordv1.KeyStatus { return new(tkcoordv1.KeyStatus) }, keyStatusFromProto, map[string]string{
 		"Window": "the names of windows are the keys of Windows",
-		"NowMs":  "the caller has a clock of its own",
 	})
 }
 

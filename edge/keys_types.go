@@ -127,8 +127,14 @@ type KeyStatus struct {
 	Known bool
 	// Key is the name under which the cluster stores the key; see [Limiter.Key] and [Keys.WithStoredNames].
 	Key string
+	// Now is the time of the description, on the cluster's clock.
+	Now time.Time
 	// Record is zero if the key has no record.
 	Record KeyRecord
+	// PlansFrom names the policy that stores the key's plan and billing period if that is another one, and is otherwise "". SharedRecord
+	// has the plan, the period and the block of the key's record there, which apply under this policy too.
+	PlansFrom    string
+	SharedRecord KeyRecord
 
 	// Limit is the limit in force, without top-ups. It is 0 if Unlimited is true.
 	Limit     int64
@@ -328,6 +334,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 	}
 	status := KeyStatus{
 		Policy: s.Policy, Key: s.Key, Known: s.Known, Record: keyRecordFromProto(s.Record),
+		PlansFrom: s.PlansFrom, SharedRecord: keyRecordFromProto(s.SharedRecord),
 		Limit: s.Limit, Unlimited: s.Unlimited, Plan: s.Plan, Pattern: s.Pattern, Burst: s.Burst, Weight: s.Weight,
 		Unenforced: s.Unenforced, InFlight: s.InFlight, OmittedHolders: s.OmittedHolders,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")),
@@ -337,7 +344,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}
 	status.BlockedUntil, status.PausedUntil = timeOfMillis(s.BlockedUntilMs), timeOfMillis(s.PausedUntilMs)
-	status.Assumed, status.Released = s.Assumed, s.Released
+	status.Assumed, status.Released, status.Now = s.Assumed, s.Released, timeOfMillis(s.NowMs)
 	status.Previous, status.BeforePrevious = periodFromProto(s.Previous), periodFromProto(s.BeforePrevious)
 	if h := s.Home; h != nil {
 		status.Home = KeyHome{Region: h.Region, UsageAge: time.Duration(h.UsageAgeMs) * time.Millisecond, LacksChange: h.LacksChange}

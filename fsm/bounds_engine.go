@@ -277,16 +277,26 @@ func (e *boundEngine) findPolicy(id groupID, g *recordGroup) {
 
 // keyRecordsFor counts the key records that set room aside for the budgets of p, which may be a further window.
 func (e *boundEngine) keyRecordsFor(p *policyState) keyTally {
-	owner := p
-	if p.WindowOf != "" {
-		owner = e.m.lookUpPolicy([]byte(p.WindowOf))
-	}
-	isRemovedWindow := p.WindowOf != "" && !p.isLive()
+	isRemoved := !p.isLive()
+	isRemovedWindow := p.WindowOf != "" && isRemoved
 	opensBudgets := p.hasLedgers && !p.inherited && !isRemovedWindow
-	if !opensBudgets || owner == nil {
+	if !opensBudgets {
 		return keyTally{}
 	}
-	if g := e.groups[groupID{id: owner.recordsID}]; g != nil {
+	stores := e.m.recordStoresOf(p)
+	own, shared := e.keyRecordsOf(stores[0]), e.keyRecordsOf(stores[1])
+	if isRemoved { // The source sets nothing aside for a deleted policy.
+		return own
+	}
+	return keyTally{own.records + shared.records, own.keyBytes + shared.keyBytes}
+}
+
+// keyRecordsOf counts the key records of the policy p, which may be nil.
+func (e *boundEngine) keyRecordsOf(p *policyState) keyTally {
+	if p == nil {
+		return keyTally{}
+	}
+	if g := e.groups[groupID{id: p.recordsID}]; g != nil {
 		return g.keyRecords
 	}
 	return keyTally{}
@@ -298,8 +308,8 @@ func (e *boundEngine) updateSetAside(policy string) {
 	if owner == nil {
 		return
 	}
-	for _, p := range append(owner.windowsOf(e.m.lookUpPolicy), owner) {
-		if g := e.groups[groupID{id: p.id}]; g != nil && g.policy == owner.Name {
+	for _, p := range e.m.limitsWithRecordsOf(owner) {
+		if g := e.groups[groupID{id: p.id}]; g != nil && g.policy == cmp.Or(p.WindowOf, p.Name) {
 			g.setAside = e.keyRecordsFor(p)
 			e.updateFootprint(g)
 		}
@@ -338,12 +348,11 @@ func (e *boundEngine) footprintOf(g *recordGroup) bytesByPurpose {
 	return footprint
 }
 
-// bytesOfCounts returns the room that a key with a record needs under the policy p and its further windows. keyLen includes
-// the policy's ID.
-func (e *boundEngine) bytesOfCounts(p *policyState, keyLen int) int {
-	bytes := p.bytesSetAside(keyLen)
-	for _, window := range p.windowsOf(e.m.lookUpPolicy) {
-		bytes += window.bytesSetAside(keyLen)
+// bytesOfCounts returns the room that a key with a record under the policy p needs under p, its dependent policies and their further
+// windows. keyLen includes the policy's ID.
+func (e *boundEngine) bytesOfCounts(p *policyState, keyLen int) (bytes int) {
+	for _, limit := range e.m.limitsWithRecordsOf(p) {
+		bytes += limit.bytesSetAside(keyLen)
 	}
 	return bytes
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-const monthlyPlans = "limit: 3, period: month, plans: {pro: {limit: 1000}}, onMaxKeys: deny"
+const monthlyPlans = "limit: 3, period: month, plans: {pro: {limit: 1000}}, onMaxKeys: deny, plansFrom: " + ownName
 
 // planOf returns the command that gives a key the plan pro.
 func planOf(who, key string, _ int) Command {

@@ -3,6 +3,8 @@ package fsm
 import (
 	"cmp"
 	"fmt"
+	"maps"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy/strategy"
@@ -145,6 +147,58 @@ func (e *boundEngine) checkRoomForDefinitions(bytes int, isConfined bool) error 
 		return nil
 	}
 	return fmt.Errorf("put: there is no room for %d more bytes of definitions: %w", bytes, e.newRefusal(definitionsOwner, held))
+}
+
+// A growthOfCounts sums up by how many bytes a change of policies raises the room that key records set aside for their counts. The sums
+// are by the name of the policy that has the records, because the room counts against that policy.
+type growthOfCounts struct {
+	e     *boundEngine
+	bytes map[string]int
+}
+
+// newGrowthOfCounts returns the sums for removing the policies that c replaces or deletes. c must include its derived policies.
+func (e *boundEngine) newGrowthOfCounts(c Policies) growthOfCounts {
+	g := growthOfCounts{e, make(map[string]int)}
+	for name := range e.m.definitionsAfter(c).changed { // any order: the results are sums
+		switch p := e.m.lookUpPolicy([]byte(name)); {
+		case p.isLive():
+			g.add(p, -1)
+		case p != nil: // The records of a deleted policy still set room aside for its own counts.
+			g.addFor(p, p, -1)
+		}
+	}
+	return g
+}
+
+// add adds the counts under the policy or window p if sign is 1, and subtracts them if sign is -1.
+func (g growthOfCounts) add(p *policyState, sign int) {
+	owner := g.e.m.lookUpPolicy([]byte(cmp.Or(p.WindowOf, p.Name))) // p may be a definition that is not in force yet.
+	g.addFor(owner, p, sign)
+	g.addFor(g.e.m.planSourceOf(p), p, sign)
+}
+
+// addFor is like add for the records of one policy, store, which may be nil.
+func (g growthOfCounts) addFor(store, p *policyState, sign int) {
+	if records := g.e.keyRecordsOf(store); records.records > 0 && !store.inherited {
+		g.bytes[store.Name] += sign * records.records * p.bytesSetAside(records.meanKeyLen())
+	}
+}
+
+// checkRoom returns an error that wraps ErrExhausted unless the growth fits without the reserve for plans and payments, which must remain
+// for the next customers. It may run concurrently with itself.
+func (g growthOfCounts) checkRoom() error {
+	total := 0 // The policies take their room from the same common part.
+	for _, name := range slices.Sorted(maps.Keys(g.bytes)) {
+		if g.bytes[name] <= 0 {
+			continue
+		}
+		total += g.bytes[name]
+		if total > g.e.roomOutsidePaidReserve(name, forOperator) {
+			const text = "put: each key with a record under %q is guaranteed its counts, and there is no room for %d more bytes of them: %w"
+			return fmt.Errorf(text, name, g.bytes[name], g.e.newRefusal(policyOwner(name), g.e.footprints.byPolicy[name].sum()))
+		}
+	}
+	return nil
 }
 
 // checkRoomForCounts is like checkRoomOfPolicy for the counts of n new keys under p, which are as long as key.

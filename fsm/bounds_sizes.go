@@ -86,7 +86,7 @@ const (
 
 // sizeOfDefinition returns the memory of a policy and its encoding.
 func sizeOfDefinition(p *policy.Policy) int {
-	bytes, text := definitionBytes, len(p.Name)+len(p.Description)+len(p.Counter)+len(p.Then)
+	bytes, text := definitionBytes, len(p.Name)+len(p.Description)+len(p.Counter)+len(p.Then)+len(p.PlansFrom)
 	for _, sizes := range [...]policy.Sizes{p.Plans, p.Patterns} {
 		for name := range sizes { // any order: the results are sums
 			bytes, text = bytes+namedSizeBytes, text+len(name)
@@ -277,6 +277,7 @@ func (d *delegation) size(key string) int {
 
 func (h *heldKey) size(string) int {
 	bytes := heldKeyBytes + len(h.policy) + len(h.requested.Plan) + len(h.requested.Pattern) + sizeOfFullRecord(h.record)
+	bytes += sizeOfFullRecord(h.shared)
 	for i := range h.limits {
 		l := &h.limits[i]
 		bytes += halfBytes + len(l.policy) + sizeOfHistory(&l.doubled.rate) + sizeOfHistory(&l.exact.rate)

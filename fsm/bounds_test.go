@@ -133,12 +133,15 @@ func floodNamed(name string) *flood {
 // floodKey returns the i-th key with the given length.
 func floodKey(i, length int) string { return fmt.Sprintf("%0*d", length, i) }
 
+// ownName stands for the name of a policy in flood.policy.
+const ownName = "OWN_NAME"
+
 // start returns a journal that has the flood's policy under each of the given names.
 func (f *flood) start(t testing.TB, maxStateSize int, names ...string) *journal {
 	j := newJournal(t, withMaxStateSize(maxStateSize))
 	j.now = in2027(1, 15, 0)
 	for _, name := range names {
-		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {%s}", name, f.policy))})
+		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {%s}", name, strings.ReplaceAll(f.policy, ownName, name)))})
 	}
 	return j
 }

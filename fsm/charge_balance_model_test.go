@@ -292,7 +292,7 @@ func (m *creditsModel) step() {
 func TestThenAgreesWithItsModel(outer *testing.T) {
 	const allowance = "limit: 100, period: day, then: credits, " +
 		"plans: {p0: {limit: 0}, p50: {limit: 50}, p100: {limit: 100}, p200: {limit: 200}}"
-	all := policiesOfFile(outer, "  credits: {"+prepaid+"}\n  a: {"+allowance+"}\n  b: {"+allowance+", timezone: '-00:01'}")
+	all := policiesOfFile(outer, "  credits: {"+prepaid+"}\n  a: {"+allowance+"}\n  b: {"+allowance+", plansFrom: b, timezone: '-00:01'}")
 	property.Check(outer, func(t *rapid.T) {
 		j, midnight := changeJournal{newJournal(outer, DefaultSettings(), all...)}, in2027(1, 15, 0)
 		j.now = midnight - 60_000

@@ -52,9 +52,9 @@ func (c *charging) awaitCredits(x *part) {
 // ErrLeasedElsewhere refuses a change of a key's billing period until the key's leases and its home have come back.
 var ErrLeasedElsewhere = errors.New("the key still has leases or a home from before its policy got billingPeriods")
 
-// checkPeriodChange returns an error that wraps ErrLeasedElsewhere if an update changes the billing period of a key that still has
+// checkPeriodChange returns an error that wraps ErrLeasedElsewhere if u changes the billing period of a key that still has
 // credits elsewhere. Homes and holders count in calendar windows, so their usage could not be assigned to the windows of the period.
-func (m *Machine) checkPeriodChange(u *recordUpdate) error {
+func (m *Machine) checkPeriodChange(u *recordEffect) error {
 	if len(u.limitsWithNewPeriod(m.lookUpPolicy)) == 0 || !m.hasCreditsElsewhere(u.policy, []byte(u.key), m.now) {
 		return nil
 	}

@@ -264,9 +264,8 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey, ignoresLeases bool) 
 	if !ops.suitsHome(p, &s) {
 		return DelegatedKey{}, indefinitely
 	}
-	if r := m.keys.recordOf(p, []byte(a.Key), m.now); !r.IsZero() {
-		s.record = &r
-	}
+	own, shared := m.keys.shownRecords(p, key, m.now)
+	s.record, s.shared = own.orNil(), shared.orNil()
 	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, delay
 }
 

@@ -113,8 +113,8 @@ type keyState struct {
 	cost      int64
 	requested policy.Requested
 	penalty   block
-	// record is the key's record, or nil. It is never modified.
-	record *KeyRecord
+	// record and shared are the results of keyEngine.shownRecords, or nil if those are zero. They are never modified.
+	record, shared *KeyRecord
 }
 
 // A homeLimit is the home's state of a key under one limit.
@@ -144,12 +144,12 @@ func (l *homeLimit) advance(p *policyState, now clock.Millis) {
 	}
 }
 
-// recordUnder returns the key's record if p is its policy, and the zero KeyRecord if p is a window.
-func (s *keyState) recordUnder(p *policyState) KeyRecord {
-	if s.record == nil || p.WindowOf != "" {
-		return KeyRecord{}
+// shownRecords is like keyEngine.shownRecords, with the records of s.
+func (s *keyState) shownRecords(p *policyState, now clock.Millis) (own, shared KeyRecord) {
+	if p.WindowOf != "" {
+		return own, shared
 	}
-	return *s.record
+	return cmp.Or(s.record, &noRecord).At(now), cmp.Or(s.shared, &noRecord).At(now)
 }
 
 // limitUnder returns the state under the policy or window p, or nil.
@@ -167,7 +167,11 @@ func (s *keyState) resolveLimit(p *policyState, key []byte, requested policy.Req
 	if p.WindowOf != "" {
 		requested.Limit = 0
 	}
-	l := p.limitWithRecord(key, cmp.Or(s.record, &KeyRecord{}), requested, now)
+	record := *cmp.Or(s.record, &noRecord)
+	if s.shared != nil {
+		record.takeShared(s.shared)
+	}
+	l := p.limitWithRecord(key, &record, requested, now)
 	if p.BlockFor > 0 && now < s.penalty.until {
 		l.addBlock(strategy.ReasonBlocked, s.penalty.until)
 	}
@@ -340,8 +344,11 @@ func appendDelegatedKey(b []byte, k *DelegatedKey) []byte {
 
 func (r *reader) delegatedKey() DelegatedKey { return DelegatedKey{r.delegationID(), r.keyState()} }
 
-// tagKeyStateRecord is the optional field of a keyState that has the key's record.
-const tagKeyStateRecord fieldTag = 1
+// These are the optional fields of a keyState.
+const (
+	tagKeyStateRecord fieldTag = iota + 1
+	tagKeyStateShared
+)
 
 // tagLimitPeriods is the optional field of a homeLimit that has the ended periods.
 const tagLimitPeriods fieldTag = 1
@@ -355,9 +362,12 @@ func appendKeyState(b []byte, s *keyState) []byte {
 		return b
 	})
 	b = appendRequested(appendNumbers(b, s.generation, uint64(s.chargedAt), uint64(s.cost)), s.requested)
-	b = appendFlagField(appendNumbers(b, s.penalty.from, s.penalty.until, s.penalty.retryAt), tagKeyStateRecord, s.record != nil)
+	b = appendNumbers(b, s.penalty.from, s.penalty.until, s.penalty.retryAt)
 	if s.record != nil {
-		b = appendKeyRecord(b, s.record)
+		b = appendKeyRecord(appendFlagField(b, tagKeyStateRecord, true), s.record)
+	}
+	if s.shared != nil {
+		b = appendKeyRecord(appendFlagField(b, tagKeyStateShared, true), s.shared)
 	}
 	return appendEndOfFields(b)
 }
@@ -377,6 +387,10 @@ func (r *reader) keyState() keyState {
 	if r.hasField(tagKeyStateRecord) {
 		s.record = new(r.keyRecord())
 		r.failOn(s.record.validate())
+	}
+	if r.hasField(tagKeyStateShared) {
+		s.shared = new(r.keyRecord())
+		r.failOn(s.shared.validate())
 	}
 	r.endOfFields()
 	if s.penalty.retryAt < s.penalty.until {

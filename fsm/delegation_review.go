@@ -152,15 +152,15 @@ func (r *reader) review(tag fieldTag) review {
 }
 
 // A new limit, plan or pattern leaves the keys of a policy at their homes, which apply it when they have copied it. Any
-// change of how the keys are counted makes their delegations outdated. A home stops using such a delegation as soon as it
-// learns of the change, and the root recalls it. The root keeps to its half until the return, because a home that is cut
-// off goes on under the old definition.
+// change of how the keys are counted, or of the source of their plans, makes their delegations outdated. A home stops using
+// such a delegation as soon as it learns of the change, and the root recalls it. The root keeps to its half until the return,
+// because a home that is cut off goes on under the old definition.
 
 // policyDelegation is the part of a policy's state that concerns delegated keys.
 type policyDelegation struct {
-	// countsFrom is the lowest version of the delegations whose usage still counts, and calendarFrom is that of the
-	// delegations whose windows follow the policy's calendar. Both change only while the policy has delegations.
-	countsFrom, calendarFrom versionStamp
+	// countsFrom is the lowest version of the delegations whose usage still counts. currentFrom is that of the delegations whose windows
+	// follow the policy's calendar, and whose records come from its source of plans. Both change only while the policy has delegations.
+	countsFrom, currentFrom versionStamp
 	// crowdedUntil is the time, on the cluster clock, until which the policy is crowded; see Machine.markCrowded.
 	crowdedUntil clock.Millis
 	// homesAwaitedAt is the latest time, on the cluster clock, at which this recovered root has found that homes may still
@@ -228,8 +228,8 @@ func (m *Machine) outdateDelegations(p *policyState, before *policy.Policy) {
 	if p.deleted || revokesWindows(before, &p.Policy) || before.Rate.Name != p.Rate.Name {
 		p.countsFrom = m.nextVersion()
 	}
-	if before.Cadence != p.Cadence {
-		p.calendarFrom = m.nextVersion()
+	if before.Cadence != p.Cadence || changesPlanSource(before, &p.Policy) {
+		p.currentFrom = m.nextVersion()
 	}
 	m.review.begin()
 }
@@ -237,7 +237,7 @@ func (m *Machine) outdateDelegations(p *policyState, before *policy.Policy) {
 // isCurrentDelegation reports whether the policy p, which may be nil, still counts as it did at the given version, when it had
 // the given number of limits. It may run concurrently with itself.
 func (m *Machine) isCurrentDelegation(p *policyState, version versionStamp, limits int) bool {
-	isOutdated := func(q *policyState) bool { return version < max(q.countsFrom, q.calendarFrom) }
+	isOutdated := func(q *policyState) bool { return version < max(q.countsFrom, q.currentFrom) }
 	if !p.mayDelegate() || isOutdated(p) {
 		return false
 	}
@@ -271,7 +271,7 @@ func appendPolicyDelegation(b []byte, tag fieldTag, d *policyDelegation) []byte 
 	if *d == (policyDelegation{}) {
 		return b
 	}
-	return appendNumbers(appendNumbers(appendFlagField(b, tag, true), d.countsFrom, d.calendarFrom), d.crowdedUntil, d.homesAwaitedAt)
+	return appendNumbers(appendNumbers(appendFlagField(b, tag, true), d.countsFrom, d.currentFrom), d.crowdedUntil, d.homesAwaitedAt)
 }
 
 func (r *reader) policyDelegation(tag fieldTag) policyDelegation {

@@ -207,22 +207,13 @@ func TestImplausiblePeriodChangesNothing(t *testing.T) {
 	j.expect(j.now, "k", 5, in2027(2, 1, 0))
 }
 
-func TestOneChangeUnderSeveralPolicies(t *testing.T) {
-	for definition, isAccepted := range map[string]bool{
-		"strategy: gcra, period: 1s": true, "period: day": true, "period: year": true,
-		"period: month": false, "period: day, windows: {month: {limit: 9, period: month}}": false,
-	} {
+func TestPeriodNeedsAPolicyThatFollowsIt(t *testing.T) {
+	for _, definition := range []string{"strategy: gcra, period: 1s", "period: day", "period: month"} {
 		j := newFreeUser(t, "")
-		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  q: {limit: 5, plans: {pro: {limit: 9}}, %s}", definition))})
-		if j.apply(subscription(j.now, j.now+dayMillis, 0, "q")).Results[0].Err == nil {
-			t.Errorf("%s: a period that no policy follows was accepted", definition)
-		}
+		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  q: {limit: 5, plansFrom: q, plans: {pro: {limit: 9}}, %s}", definition))})
 		err := j.apply(subscription(j.now, j.now+dayMillis, j.now, "p", "q")).Results[0].Err
-		if s := j.status("k"); (err == nil) != isAccepted || (s.Used == 0) != isAccepted {
-			t.Errorf("%s: %v, and the key has used %d", definition, err, s.Used)
-		}
-		if r := j.m.keys.recordOf(j.m.lookUpPolicy([]byte("q")), []byte("k"), j.now); isAccepted && !r.Equal(KeyRecord{Plan: "pro"}) {
-			t.Errorf("%s: the other policy has the record %+v", definition, r)
+		if !strings.Contains(fmt.Sprint(err), `unless policy "q" has period: month and billingPeriods: true`) || j.status("k").Used == 0 {
+			t.Errorf("%s: got %v, and the key has used %d", definition, err, j.status("k").Used)
 		}
 	}
 }

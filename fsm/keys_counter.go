@@ -92,21 +92,24 @@ func collectKeys[V any](t *cow.Table[V], into keyLists) {
 	}
 }
 
-// The functions below extend the operations on a key to the windows of its policy; see policy_derived.go.
+// The functions below extend the operations on a key to the windows of its policy, and to its shared record; see policy_derived.go and
+// keys_shared.go.
 
-// recordOwnerOf returns the policy that has the key records for p: p itself, or the policy of which p is a window. It
-// returns nil if that policy is gone.
-func (e *keyEngine) recordOwnerOf(p *policyState) *policyState {
-	if p.WindowOf == "" {
-		return p
+// isStoredBesides reports whether the table has a record of a key that applies under the policy or window p, and does not belong to the
+// policy excluded, which may be nil. The record may have ended.
+func (e *keyEngine) isStoredBesides(excluded, p *policyState, key []byte) bool {
+	for _, store := range e.m.recordStoresOf(p) {
+		if e.stored(store, key) != nil && (excluded == nil || store.Name != excluded.Name) {
+			return true
+		}
 	}
-	return e.m.lookUpPolicy([]byte(p.WindowOf))
+	return false
 }
 
-// guaranteesRoom reports whether a key always has room for its count under p, because it has a record under p
-// or under the policy of which p is a window, or because it is delegated.
+// guaranteesRoom reports whether a key always has room for its count under the policy or window p, because it has a record that applies
+// there, or because it is delegated.
 func (e *keyEngine) guaranteesRoom(p *policyState, key []byte, now clock.Millis) bool {
-	return e.hasRecord(e.recordOwnerOf(p), key, now) || e.m.delegations.isDelegated(p, key)
+	return e.hasRecord(e.m.recordOwnerOf(p), key, now) || e.storedShared(p, key).existsAt(now) || e.m.delegations.isDelegated(p, key)
 }
 
 // reportKeyChange adds a key to Outcome.ChangedKeys, under the policy that its requests name, and under the
@@ -118,22 +121,6 @@ func (m *Machine) reportKeyChange(p *policyState, key string) {
 	}
 	for _, name := range p.drawers {
 		m.outcome.ChangedKeys = append(m.outcome.ChangedKeys, ChangedKey{name, key})
-	}
-}
-
-// storeForAllWindows is like store, and tells the engines of p's windows if the key's limit changes in them.
-func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord) {
-	windows := p.windowsOf(ops.m.editPolicy)
-	before := make([]keyLimit, len(windows))
-	for i, w := range windows {
-		before[i] = ops.m.keys.limitOf(w, key, policy.Requested{}, ops.m.now)
-	}
-	ops.m.keys.store(p, key, r)
-	ops.m.ledgers.noteKeyRecord(p, key, ops.m.keys.stored(p, key) != nil)
-	for i, w := range windows {
-		if ops.m.keys.limitOf(w, key, policy.Requested{}, ops.m.now) != before[i] {
-			ops.m.keyCounterOf(w).limitChanged(w, key, &before[i])
-		}
 	}
 }
 

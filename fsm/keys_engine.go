@@ -13,7 +13,8 @@ import (
 // It counts nothing itself: a key has one count under a policy, in the engine that the policy selects,
 // whatever its limit is. That engine asks for the limit at each decision; see keyEngine.limitOf.
 //
-// The engine also keeps the references of operations on keys, and pauses; see keys_reference.go and keys_pause.go.
+// The engine also keeps the references of operations on keys, and pauses; see keys_reference.go and keys_pause.go. A record may also
+// apply under other policies; see keys_shared.go.
 //
 // Only the root has the records of a policy that regions inherit.
 type keyEngine struct {
@@ -35,13 +36,16 @@ type storedKeyRecord struct {
 	full  *KeyRecord
 
 	events *keyEvents
-	// sketchedUntil is when the usage ends that the policy's sketch estimated for the key when it got its
-	// record, or 0. A key with a record is never counted in the sketch, so from then on the sketch holds
-	// only the usage of other keys. windowsSketchedUntil is the latest such time of the policy's further windows.
-	sketchedUntil, windowsSketchedUntil epochMinutes
-	policy                              uint32 // policyState.recordsID
-	version                             versionStamp
+	// sketchedUntil is when the usage ends that the sketches estimated for the key when it got its record, or 0. A key with a record is
+	// never counted in a sketch, so from then on the sketches hold only the usage of other keys.
+	sketchedUntil sketchEnds
+	policy        uint32 // policyState.recordsID
+	version       versionStamp
 }
+
+// sketchEnds has one time for the sketch of a policy itself, the latest one for the sketches of its further windows, and the latest one
+// for the sketches of its dependent policies and their windows.
+type sketchEnds struct{ own, windows, dependents epochMinutes }
 
 // packKeyRecord returns the stored form of r.
 func packKeyRecord(r KeyRecord) storedKeyRecord {
@@ -111,7 +115,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	table: func(s *state) **cow.Table[storedKeyRecord] { return &s.keys.records },
 	append: func(b []byte, key string, r *storedKeyRecord) []byte {
 		b = appendKeyRecord(appendString(b, key), new(r.unpack()))
-		b = appendNumbers(appendNumbers(b, r.sketchedUntil, r.windowsSketchedUntil), r.version)
+		b = appendNumbers(appendNumbers(b, r.sketchedUntil.own, r.sketchedUntil.windows, r.sketchedUntil.dependents), r.version)
 		if r.events != nil {
 			b = appendKeyEvents(appendFlagField(b, tagStoredEvents, true), r.events)
 		}
@@ -120,7 +124,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	read: func(l *loader, r *reader) ([]byte, *storedKeyRecord) {
 		key, id := l.idKey(r)
 		x := packKeyRecord(r.keyRecord())
-		x.sketchedUntil, x.windowsSketchedUntil = r.epochMinutes(), r.epochMinutes()
+		x.sketchedUntil = sketchEnds{r.epochMinutes(), r.epochMinutes(), r.epochMinutes()}
 		x.policy, x.version = id, r.versionStamp()
 		if r.hasField(tagStoredEvents) {
 			x.events = r.keyEvents()
@@ -190,25 +194,32 @@ func (e *keyEngine) hasRecord(p *policyState, key []byte, now clock.Millis) bool
 
 // bypassesSketch reports whether the sketch of p, which may be a further window, cannot hold any usage of a key at now.
 func (e *keyEngine) bypassesSketch(p *policyState, key []byte, now clock.Millis) bool {
-	r := e.stored(e.recordOwnerOf(p), key)
+	shared := e.storedShared(p, key)
+	if shared.existsAt(now) && max(shared.sketchedUntil.dependents.instant(), p.sharedSketchedUntil) <= now {
+		return true
+	}
+	r := e.stored(e.m.recordOwnerOf(p), key)
 	switch {
 	case !r.existsAt(now):
 		return false
 	case p.WindowOf != "":
-		return r.windowsSketchedUntil.instant() <= now
+		return r.sketchedUntil.windows.instant() <= now
 	}
-	return r.sketchedUntil.instant() <= now
+	return r.sketchedUntil.own.instant() <= now
 }
 
-// sketchedUntil returns when the usage ends that the sketch of p estimates for a key, or 0.
-func (e *keyEngine) sketchedUntil(p *policyState, key []byte) epochMinutes {
-	return minutesUntil(clock.Millis(e.m.sketches.estimate(p.sketchID(), key, p.rate, e.m.now).Expires()))
+// sketchedUntil returns when the last usage ends that the sketches of the given policies or windows estimate for a key, or 0.
+func (e *keyEngine) sketchedUntil(key []byte, limits ...*policyState) (last epochMinutes) {
+	for _, p := range limits {
+		last = max(last, minutesUntil(clock.Millis(e.m.sketches.estimate(p.sketchID(), key, p.rate, e.m.now).Expires())))
+	}
+	return last
 }
 
 // leaveSketch makes bypassesSketch true for a key under p itself, if it has a record.
 func (e *keyEngine) leaveSketch(p *policyState, key []byte) {
 	if e.stored(p, key) != nil {
-		cow.Edit(e.records, e.m.tableKey(p.recordsID, key)).sketchedUntil = 0
+		cow.Edit(e.records, e.m.tableKey(p.recordsID, key)).sketchedUntil.own = 0
 	}
 }
 
@@ -218,11 +229,12 @@ func (e *keyEngine) store(p *policyState, key []byte, next storedKeyRecord) {
 	old := e.stored(p, key)
 	switch {
 	case old.existsAt(e.m.now):
-		next.sketchedUntil, next.windowsSketchedUntil = old.sketchedUntil, old.windowsSketchedUntil
+		next.sketchedUntil = old.sketchedUntil
 	case !e.m.sketches.isEmpty():
-		next.sketchedUntil, next.windowsSketchedUntil = e.sketchedUntil(p, key), 0
-		for _, window := range p.windowsOf(e.m.lookUpPolicy) {
-			next.windowsSketchedUntil = max(next.windowsSketchedUntil, e.sketchedUntil(window, key))
+		next.sketchedUntil = sketchEnds{
+			own:        e.sketchedUntil(key, p),
+			windows:    e.sketchedUntil(key, p.windowsOf(e.m.lookUpPolicy)...),
+			dependents: e.sketchedUntil(key, e.m.dependentLimitsOf(p)...),
 		}
 	}
 	if old != nil {

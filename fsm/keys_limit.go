@@ -47,11 +47,12 @@ type keyLimit struct {
 // limitOf returns the limit of a key at now, on the cluster clock. It ignores a plan that the policy
 // does not have. It may run concurrently with itself.
 func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) keyLimit {
-	mayHaveRecord := p.keyRecords != 0 || p.WindowOf != "" // The records for a window are counted in its policy.
+	hasRecordsElsewhere := p.WindowOf != "" || p.IsDependent()
+	mayHaveRecord := p.keyRecords != 0 || hasRecordsElsewhere
 	if !mayHaveRecord && p.BlockFor == 0 && p.pauses == 0 {
 		return p.limitWithoutRecord(key, requested)
 	}
-	l := p.limitWithRecord(key, new(e.stored(e.recordOwnerOf(p), key).unpack()), requested, now)
+	l := p.limitWithRecord(key, new(e.effectiveRecord(p, key)), requested, now)
 	l.addBlock(strategy.ReasonBlocked, e.m.penalties.blockedUntil(p, key, now))
 	l.addBlock(strategy.ReasonBlocked, e.pausedUntilUnder(&l, p, key, now))
 	return l

@@ -160,6 +160,14 @@ func (r KeyRecord) Equal(o KeyRecord) bool { return r.hasValuesOf(&o, AllKeyFiel
 // IsZero reports whether no field is set.
 func (r KeyRecord) IsZero() bool { return r.hasValuesOf(&noRecord, AllKeyFields) }
 
+// orNil returns a copy of r, or nil if r is zero.
+func (r KeyRecord) orNil() *KeyRecord {
+	if r.IsZero() {
+		return nil
+	}
+	return &r
+}
+
 // hasOnlyNote has a value receiver, so that the record of its caller does not escape.
 func (r KeyRecord) hasOnlyNote() bool { return r.hasValuesOf(&noRecord, AllKeyFields&^FieldNote) }
 

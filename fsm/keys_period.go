@@ -7,7 +7,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A PreviousPeriod describes a key in a calendar window that has ended. It is zero if the key was not used in that window.
@@ -147,31 +146,6 @@ func (c *KeyChange) checkPeriod(m *Machine) error {
 	return nil
 }
 
-// checkPeriodPolicies returns an error if c sets the period of a key under a monthly limit that would not follow it, or under no
-// policy that would. Other policies, such as rates, skip the period, so that a caller can send one change to all policies of a
-// customer. All policies of c must exist.
-func (ops Keys) checkPeriodPolicies(c *SetKeys) error {
-	policyOf := func(i int) *policyState { return ops.m.lookUpPolicy([]byte(c.PolicyOf(i))) }
-	isFollowed := make(map[string]bool)
-	for i := range c.Changes {
-		if x := &c.Changes[i]; x.setsPeriod() && policyOf(i).HasBillingPeriods() {
-			isFollowed[x.Key] = true
-		}
-	}
-	isMonthly := func(q policy.Policy) bool { return q.Cadence.Kind == escrow.CalendarMonth }
-	for i := range c.Changes {
-		x, p := &c.Changes[i], policyOf(i)
-		if !x.setsPeriod() || p.HasBillingPeriods() {
-			continue
-		}
-		if !isFollowed[x.Key] || isMonthly(p.Policy) || slices.ContainsFunc(p.Windows, isMonthly) {
-			const want = "no period, unless policy %q has period: month and billingPeriods: true"
-			return c.ErrorAt(i, fieldError("period_start_ms", x.Record.PeriodStart, want, p.Name))
-		}
-	}
-	return nil
-}
-
 // hasEarlierPeriodThan orders the periods of events with the same time. A subscription moves only to later periods, so their order
 // of arrival need not matter.
 func (r *KeyRecord) hasEarlierPeriodThan(o *KeyRecord) bool {
@@ -179,7 +153,7 @@ func (r *KeyRecord) hasEarlierPeriodThan(o *KeyRecord) bool {
 }
 
 // limitsWithNewPeriod returns those of the policy and its windows under which u changes the key's period.
-func (u *recordUpdate) limitsWithNewPeriod(lookUp func([]byte) *policyState) []*policyState {
+func (u *recordEffect) limitsWithNewPeriod(lookUp func([]byte) *policyState) []*policyState {
 	if u.after.period() == u.before.period() {
 		return nil
 	}
@@ -188,12 +162,12 @@ func (u *recordUpdate) limitsWithNewPeriod(lookUp func([]byte) *policyState) []*
 
 // beginsWindow reports whether u begins a new window under the limit p at now. It compares the schedules of the two records, because
 // the start of a ledger may be as late as the key's first request.
-func (u *recordUpdate) beginsWindow(p *policyState, now clock.Millis) bool {
+func (u *recordEffect) beginsWindow(p *policyState, now clock.Millis) bool {
 	return p.windowAt(u.after.period(), now).Start > p.windowAt(u.before.period(), now).Start+periodTolerance
 }
 
 // movedEnd returns the end that u gives to the key's open window under the limit p. ok is false if the key has no such window.
-func (ops Keys) movedEnd(p *policyState, u *recordUpdate) (end clock.Millis, ok bool) {
+func (ops Keys) movedEnd(p *policyState, u *recordEffect) (end clock.Millis, ok bool) {
 	now, b := ops.m.now, ops.m.ledgers.liveBudget(p, []byte(u.key))
 	if b == nil || b.isRevoked() {
 		return 0, false
@@ -209,7 +183,7 @@ func (ops Keys) movedEnd(p *policyState, u *recordUpdate) (end clock.Millis, ok 
 
 // moveEnds ends or moves the key's open windows if u changes its period. The key must still have its earlier record, whose period says
 // when its ended windows began. moveEnds returns the ended periods that the key had under each of the limits with a new period.
-func (ops Keys) moveEnds(u *recordUpdate) (former []keyPeriods) {
+func (ops Keys) moveEnds(u *recordEffect) (former []keyPeriods) {
 	e, key := &ops.m.ledgers, []byte(u.key)
 	for _, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
 		former = append(former, e.periodsOf(p, key, ops.m.now))
@@ -222,8 +196,9 @@ func (ops Keys) moveEnds(u *recordUpdate) (former []keyPeriods) {
 }
 
 // followPeriod completes moveEnds once u is stored. The key's ended periods are kept for as long as its new windows require, and a new
-// window gets no usage from the sketch that the policy may once have had. former is the result of moveEnds.
-func (ops Keys) followPeriod(u *recordUpdate, former []keyPeriods) {
+// window gets no usage from the sketch that the policy may once have had, if the key has a record of its own there. former is the result
+// of moveEnds.
+func (ops Keys) followPeriod(u *recordEffect, former []keyPeriods) {
 	e, key := &ops.m.ledgers, []byte(u.key)
 	for i, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
 		e.keepPreviousUntil(p, key, e.budgetOf(p, key), p.windowAt(u.after.period(), ops.m.now).End)

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 
@@ -16,32 +17,69 @@ func (c *previewedChange) keepsKeys() bool {
 	return existsThroughout && c.after.CountsKeys()
 }
 
-// countPlanRecords sets planRecords in each change. It visits the key records once, and only if a change removes a plan.
+// removesPlan reports whether the change removes a plan from a policy that it keeps.
+func (c *previewedChange) removesPlan() bool {
+	for name := range c.before.Plans { // any order: only the existence of a removed plan matters
+		if !c.after.Plans.Has(name) {
+			return true
+		}
+	}
+	return false
+}
+
+// A planMove is a change of a policy that may give keys other plans or periods. from and to are the policies that store the plans before
+// and after the change. to is nil if the change adds that policy.
+type planMove struct {
+	*previewedChange
+	from, to *policyState
+}
+
+// countPlanRecords sets planRecords in each change. It visits the key records once, and only if a change removes a plan or makes another
+// policy store the plans.
 func (e *keyEngine) countPlanRecords(changes []previewedChange) {
-	byRecordsID := make(map[uint32]*previewedChange)
+	byRecordsID := make(map[uint32][]planMove)
 	for i := range changes {
 		c := &changes[i]
-		if !c.keepsKeys() || c.before.keyRecords == 0 {
+		if !c.keepsKeys() || c.before.WindowOf != "" {
 			continue
 		}
-		for name := range c.before.Plans { // any order: only the existence of a removed plan matters
-			if !c.after.Plans.Has(name) {
-				byRecordsID[c.before.recordsID] = c
+		if !c.removesPlan() && !changesPlanSource(&c.before.Policy, c.after) {
+			continue
+		}
+		x := planMove{c, e.m.lookUpPolicy([]byte(c.before.PlanSource())), e.m.lookUpPolicy([]byte(c.after.PlanSource()))}
+		for _, store := range slices.Compact([]*policyState{x.from, x.to}) {
+			if store != nil && store.keyRecords > 0 {
+				byRecordsID[store.recordsID] = append(byRecordsID[store.recordsID], x)
 			}
 		}
 	}
 	if len(byRecordsID) == 0 {
 		return
 	}
-	for _, r := range cow.All(e.records) { // any order: the counts do not depend on it
-		c := byRecordsID[r.policy]
-		if c == nil || e.policyOf(r) == nil {
-			continue
-		}
-		if plan := r.unpack().At(e.m.now).Plan; c.before.Plans.Has(plan) && !c.after.Plans.Has(plan) {
-			c.planRecords++
+	for tableKey, r := range cow.All(e.records) { // any order: the counts do not depend on it
+		for _, x := range byRecordsID[r.policy] {
+			key := []byte(tableKey[policyIDLen:])
+			isFirstRecord := r == cmp.Or(e.stored(x.from, key), e.stored(x.to, key)) // A key may have both records, and counts once.
+			if isFirstRecord && e.isMoved(x, key) {
+				x.planRecords++
+			}
 		}
 	}
+}
+
+// isMoved reports whether x gives a key another plan or period.
+func (e *keyEngine) isMoved(x planMove, key []byte) bool {
+	termsUnder := func(p *policy.Policy, store *policyState) (terms KeyRecord) {
+		r := e.recordOf(store, key, e.m.now)
+		if p.Plans.Has(r.Plan) {
+			terms.Plan, terms.PlanExpiresAt = r.Plan, r.PlanExpiresAt
+		}
+		if p.HasBillingPeriods() && x.from != x.to {
+			terms.PeriodStart, terms.PeriodEnd = r.PeriodStart, r.PeriodEnd
+		}
+		return terms
+	}
+	return !termsUnder(&x.before.Policy, x.from).Equal(termsUnder(x.after, x.to))
 }
 
 // A previewedLimit is the limit of a policy or of one of its windows after a change.
@@ -95,7 +133,7 @@ func (m *Machine) planLimit(c *previewedChange, q policy.Policy) (l previewedLim
 		case c.joins != nil && p.hasLedgers:
 			l.policy.id, l.keepsUsage = c.joins.id, true
 		case p.Strategy == q.Strategy && usageSurvives:
-			keepsSizes := maps.Equal(p.Plans, q.Plans) && maps.Equal(p.Patterns, q.Patterns)
+			keepsSizes := maps.Equal(p.Plans, q.Plans) && maps.Equal(p.Patterns, q.Patterns) && !changesPlanSource(&p.Policy, &q)
 			keepsOwnLimit := q.Limit >= p.Limit && q.Rate == p.Rate
 			keepsBalance := p.Then == "" || q.Then == p.Then
 			keepsRoom := keepsOwnLimit && keepsSizes && keepsBalance

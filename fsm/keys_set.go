@@ -16,7 +16,8 @@ const (
 )
 
 // SetKeys is the command that changes the records of keys under any policies, all of them or none. The keys
-// keep their counts, unless a new period begins. The leases of a key whose limit or block changes are recalled.
+// keep their counts, unless a new period begins. The leases of a key whose limit or block changes are recalled. A change of a plan, a
+// period or a block also changes the key under each dependent policy.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy does not count keys,
 // ErrExhausted at the maximum state size, ErrLeasedElsewhere, ErrForward in a region
@@ -128,12 +129,9 @@ func (u *recordUpdate) pack() storedKeyRecord {
 func (u *recordUpdate) addChange(requested *KeyChange, m *Machine) (IgnoredChange, error) {
 	now := m.now
 	p, c, digest := u.policy, requested.resolve(u.policy, now), requested.digest()
-	if c.setsPeriod() && !p.HasBillingPeriods() { // See checkPeriodPolicies.
-		c.Fields &^= FieldPeriod
-	}
 	ignored := u.events.findIgnored(&c, digest, &u.after)
 	ignored.removeFrom(&c)
-	if err := cmp.Or(requested.checkInstants(m), c.checkSuits(p)); err != nil {
+	if err := cmp.Or(requested.checkInstants(m), requested.checkIsStoredHere(p), c.checkSuits(p)); err != nil {
 		return ignored, err
 	}
 	r := c.applyTo(p, u.after)
@@ -177,16 +175,41 @@ func (ops Keys) setKeys(c *SetKeys) Result {
 	changed := &KeysChanged{Ignored: ignored}
 	for _, u := range updates {
 		if ops.applyUpdate(u) {
-			ops.m.reportKeyChange(u.policy, u.key)
 			changed.Count++
 		}
 	}
 	return Result{ResultDetails: ResultDetails{KeysChanged: changed}}
 }
 
+// A recordEffect is what a recordUpdate does to the effective record of its key under one policy.
+type recordEffect struct {
+	policy        *policyState
+	key           string
+	before, after KeyRecord
+}
+
+// effectsOf returns the effect of u under its own policy, followed by those under the dependent policies if it changes the key's shared
+// record. u must not be stored yet. lookUp is state.lookUpPolicy or state.editPolicy.
+func (ops Keys) effectsOf(u *recordUpdate, lookUp func(name []byte) *policyState) []recordEffect {
+	key, now := []byte(u.key), ops.m.now
+	if u.policy.IsDependent() {
+		shared := ops.m.keys.storedShared(u.policy, key).unpack().At(now)
+		return []recordEffect{{u.policy, u.key, u.before.withShared(shared), u.after.withShared(shared)}}
+	}
+	all := []recordEffect{{u.policy, u.key, u.before, u.after}}
+	if u.after.hasValuesOf(&u.before, sharedFields|FieldBlock) {
+		return all
+	}
+	for _, p := range u.policy.dependentsOf(lookUp) {
+		own := ops.m.keys.recordOf(p, key, now)
+		all = append(all, recordEffect{p, u.key, own.withShared(u.before), own.withShared(u.after)})
+	}
+	return all
+}
+
 // applyUpdate stores an update, and reports whether it has changed more than the key's event times.
 func (ops Keys) applyUpdate(u *recordUpdate) bool {
-	p, key := u.policy, []byte(u.key)
+	p, key, effects := u.policy, []byte(u.key), ops.effectsOf(u, ops.m.editPolicy)
 	isChanged, liftsPenalty := u.changesRecord(), u.unblocks && p.BlockFor > 0
 	if isChanged || liftsPenalty { // Only its home knows whether a delegated key has a penalty.
 		ops.m.delegations.recallForChange(p, key, liftsPenalty)
@@ -197,15 +220,52 @@ func (ops Keys) applyUpdate(u *recordUpdate) bool {
 		unblocked = true
 	}
 	if u.needsStore() {
-		formerPeriods := ops.moveEnds(u)
-		before := ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now)
-		ops.storeForAllWindows(p, key, u.pack())
-		ops.followPeriod(u, formerPeriods)
-		if !u.after.hasOwnLimitOf(&u.before) {
-			ops.m.keyCounterOf(p).limitChanged(p, key, &before)
-		}
+		ops.storeWithEffects(u, effects)
+	}
+	if isChanged || unblocked {
+		ops.m.reportKeyChange(p, u.key)
+	}
+	for _, dependent := range effects[1:] {
+		ops.m.delegations.recallForChange(dependent.policy, key, false)
+		ops.m.reportKeyChange(dependent.policy, u.key)
 	}
 	return isChanged || unblocked
+}
+
+// storeWithEffects stores an update, and lets the counts of its key follow each of its effects.
+func (ops Keys) storeWithEffects(u *recordUpdate, effects []recordEffect) {
+	key, completions := []byte(u.key), make([]func(), len(effects))
+	for i := range effects {
+		completions[i] = ops.beginEffect(&effects[i])
+	}
+	ops.m.keys.store(u.policy, key, u.pack())
+	ops.m.ledgers.noteKeyRecord(u.policy, key, ops.m.keys.stored(u.policy, key) != nil)
+	for _, complete := range completions {
+		complete()
+	}
+}
+
+// beginEffect must be called while the key still has its earlier record, and complete must be called when the new record is stored.
+// Together, they move the key's windows to its new period, and tell the counters of the policy and its windows if its limit has changed.
+func (ops Keys) beginEffect(x *recordEffect) (complete func()) {
+	key := []byte(x.key)
+	limitUnder := func(p *policyState) keyLimit { return ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now) }
+	formerPeriods, windows := ops.moveEnds(x), x.policy.windowsOf(ops.m.editPolicy)
+	before, windowsBefore := limitUnder(x.policy), make([]keyLimit, len(windows))
+	for i, w := range windows {
+		windowsBefore[i] = limitUnder(w)
+	}
+	return func() {
+		for i, w := range windows {
+			if limitUnder(w) != windowsBefore[i] {
+				ops.m.keyCounterOf(w).limitChanged(w, key, &windowsBefore[i])
+			}
+		}
+		ops.followPeriod(x, formerPeriods)
+		if !x.after.hasOwnLimitOf(&x.before) {
+			ops.m.keyCounterOf(x.policy).limitChanged(x.policy, key, &before)
+		}
+	}
 }
 
 // CheckChanges returns the error with which the machine would refuse c, if there is room for the records. c may
@@ -244,15 +304,27 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 		if err != nil {
 			return nil, nil, c.ErrorAt(i, err)
 		}
-		if err := ops.m.checkPeriodChange(byKey[id]); err != nil {
-			return nil, nil, err
-		}
 		if x.LatestEvent != 0 {
 			x.Index = i
 			ignored = append(ignored, x)
 		}
 	}
-	return all, ignored, ops.checkPeriodPolicies(c)
+	return all, ignored, ops.checkPeriodChanges(all)
+}
+
+// checkPeriodChanges returns the first error of Machine.checkPeriodChange for the effects of the updates.
+func (ops Keys) checkPeriodChanges(updates []*recordUpdate) error {
+	for _, u := range updates {
+		if u.after.period() == u.before.period() {
+			continue
+		}
+		for _, x := range ops.effectsOf(u, ops.m.lookUpPolicy) {
+			if err := ops.m.checkPeriodChange(&x); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // checkRoomFor returns an error if there is no room for the records that the updates add.

@@ -62,6 +62,10 @@ type KeyStatus struct {
 	Key string
 	// Record is zero if the key has none, and in the elements of Windows. It lacks the windows that the policy no longer has.
 	Record KeyRecord
+	// PlansFrom names the source of a dependent policy, and is otherwise "". SharedRecord then has the plan, the period and the block of
+	// the key's record there, and Record has no plan and no period. Both are zero in the elements of Windows.
+	PlansFrom    string
+	SharedRecord KeyRecord
 	// Source says where the limit comes from. Plan or Pattern names its origin, if that is one.
 	Source        LimitSource
 	Plan, Pattern string
@@ -109,7 +113,9 @@ type KeyStatus struct {
 // IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
 func (s *KeyStatus) IsKnown() bool {
 	switch {
-	case !s.Record.IsZero(), s.hasTimedBlock(), s.Home != KeyHome{}: // An operator, a penalty or a delegation has singled the key out.
+	case !s.Record.IsZero(), !s.SharedRecord.IsZero():
+		return true
+	case s.hasTimedBlock(), s.Home != KeyHome{}: // A penalty or a delegation has singled the key out.
 		return true
 	case s.isInUse(), s.Reserved != 0, s.Waiting != 0: // The key has requests.
 		return true
@@ -180,6 +186,9 @@ func (ops Keys) statusOf(p *policyState, key []byte, requested policy.Requested,
 		test.decideParts()
 	}
 	s := ops.statusUnderLimit(&test.parts[0], now)
+	if p.IsDependent() {
+		s.PlansFrom = p.PlansFrom
+	}
 	for i := 1; i < len(test.parts); i++ {
 		window := ops.statusUnderLimit(&test.parts[i], now)
 		window.Window = test.parts[i].policy.windowName()
@@ -200,10 +209,11 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	ended := ops.endedPeriodsOf(p, k, now)
 	s.Previous, s.BeforePrevious = ended[0], ended[1]
 	if k.held != nil {
-		s.Record, s.KeyUsage = k.held.recordUnder(p).At(now), ops.m.homes.usageOf(p, k, now)
-		s.Home = KeyHome{IsHere: true, ReportedAt: now}
+		s.Record, s.SharedRecord = k.held.shownRecords(p, now)
+		s.KeyUsage, s.Home = ops.m.homes.usageOf(p, k, now), KeyHome{IsHere: true, ReportedAt: now}
 	} else {
-		s.Record, s.KeyUsage, s.Home = ops.m.keys.recordOf(p, k.key, now), counter.usageOf(p, k, now), ops.m.delegations.homeOf(p, k.key)
+		s.Record, s.SharedRecord = ops.m.keys.shownRecords(p, k.key, now)
+		s.KeyUsage, s.Home = counter.usageOf(p, k, now), ops.m.delegations.homeOf(p, k.key)
 		ops.showRecovered(p, k, now, &s.KeyUsage)
 	}
 	s.ResetAt = hideNoEnd(s.ResetAt)
@@ -261,7 +271,7 @@ func (ops Keys) showRecovered(p *policyState, k *resolvedKey, now clock.Millis, 
 type KeySelection uint8
 
 const (
-	// KeysWithRecords selects the keys that have a record, sorted by key.
+	// KeysWithRecords selects the keys that have a record or a shared record, sorted by key.
 	KeysWithRecords KeySelection = iota
 	// AllKeys selects the keys that have a record, are in use or are delegated, sorted by key.
 	AllKeys
@@ -344,9 +354,10 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 		}
 		return first.sorted()
 	}
+	hasRecord := func(key string) bool { return ops.m.keys.showsRecord(p, []byte(key), now) }
 	if q.Selection != KeysNearestLimit {
-		for key := range keysWithID(ops.m.keys.records, p.recordsID) {
-			if matches(key) && ops.m.keys.hasRecord(p, []byte(key), now) {
+		for key := range ops.m.keys.storedKeysUnder(p) {
+			if matches(key) && hasRecord(key) {
 				first.add(rankedKey{key: key})
 			}
 		}
@@ -354,7 +365,6 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 	if q.Selection == KeysWithRecords {
 		return first.sorted()
 	}
-	hasRecord := func(key string) bool { return ops.m.keys.hasRecord(p, []byte(key), now) }
 	if q.Selection == AllKeys { // The root may know of no usage of a delegated key.
 		for key := range ops.m.delegations.keysOf(p) {
 			if matches(key) && !hasRecord(key) {
@@ -383,9 +393,9 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 	return first.sorted()
 }
 
-// planOf returns the plan that a key's record names, or "" if the record names none of the policy's plans.
+// planOf returns the plan that a key's effective record names, or "" if the record names none of the policy's plans.
 func (ops Keys) planOf(p *policyState, key string) string {
-	if plan := p.plans.Named(ops.m.keys.recordOf(p, []byte(key), ops.m.now).Plan); plan != nil {
+	if plan := p.plans.Named(ops.m.keys.effectiveRecord(p, []byte(key)).At(ops.m.now).Plan); plan != nil {
 		return plan.Name
 	}
 	return ""

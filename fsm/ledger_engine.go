@@ -368,7 +368,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	}
 	if b == nil {
 		first := budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}
-		first.hasKeyRecord = e.m.keys.stored(e.m.keys.recordOwnerOf(p), key[policyIDLen:]) != nil
+		first.hasKeyRecord = e.m.keys.isStoredBesides(nil, p, key[policyIDLen:])
 		b = cow.PutAt(e.budgets, at, key, &first, s.End)
 	} else {
 		e.sumsOf(p).remove(&b.Ledger)
@@ -384,10 +384,11 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	return b
 }
 
-// noteKeyRecord must be called when a key gets or loses its record under p. It updates the key's budgets under p and its windows.
-func (e *ledgerEngine) noteKeyRecord(p *policyState, key []byte, hasRecord bool) {
-	for _, limit := range append(p.windowsOf(e.m.lookUpPolicy), p) {
-		tableKey := newTableKey(limit.id, key)
+// noteKeyRecord must be called when a key gets or loses its record under p. It updates the key's budgets under all limits to which the
+// record applies.
+func (e *ledgerEngine) noteKeyRecord(p *policyState, key []byte, isStored bool) {
+	for _, limit := range e.m.limitsWithRecordsOf(p) {
+		tableKey, hasRecord := newTableKey(limit.id, key), isStored || e.m.keys.isStoredBesides(p, limit, key)
 		if b := cow.Get(e.budgets, tableKey); b == nil || b.hasKeyRecord == hasRecord {
 			continue
 		}

@@ -17,7 +17,7 @@ func (e *ledgerEngine) scheduleOf(p *policyState, key []byte) schedule {
 	if !p.Cadence.BillingPeriods {
 		return p.calendarWindow
 	}
-	period := new(e.m.keys.stored(e.m.keys.recordOwnerOf(p), key).unpack()).period()
+	period := new(e.m.keys.effectiveRecord(p, key)).period()
 	return func(t clock.Millis) escrow.Window { return p.windowAt(period, t) }
 }
 

@@ -110,6 +110,9 @@ func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 		m.sketches.drop(p.id)
 		m.ledgers.revokeWindows(p)
 	}
+	if changesPlanSource(before, &p.Policy) {
+		p.sharedSketchedUntil = m.sketches.expiryOf(p.sketchID())
+	}
 	m.concurrency.applyPolicy(p)
 	m.fair.applyPolicy(p)
 }

@@ -127,6 +127,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	m.ledgers.joinPools(pools)
 	m.rebuildDrawers()
+	m.rebuildDependents()
 	for _, p := range m.rebuildLongestReserveFor() {
 		// The lost cluster of a recent recovery may have had the rule too. But a policy that serves again is not stopped anew.
 		if isNew := p.countingSince == m.now; isNew || m.now < p.notBefore {
@@ -148,6 +149,7 @@ func (m *Machine) CheckPolicyChange(c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.checkRules(c),
 		m.checkPoolZones(c), m.checkPoolExactness(c), m.checkWindowNames(c), m.checkFallbacks(c), m.checkBalances(c),
+		m.checkPlanSources(c), m.checkPlanNames(c),
 	)
 }
 
@@ -169,10 +171,16 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 			return err
 		}
 	}
+	growth := m.bounds.newGrowthOfCounts(whole)
 	for _, q := range whole.Put {
-		if err := m.preparePolicy(&policyState{Policy: q}); err != nil {
+		p := &policyState{Policy: q}
+		if err := m.preparePolicy(p); err != nil {
 			return fmt.Errorf("put: policy %q: %w", q.Name, err)
 		}
+		growth.add(p, 1)
+	}
+	if err := growth.checkRoom(); err != nil && !inherited {
+		return err
 	}
 	for _, name := range c.Delete {
 		if p := m.lookUpPolicy([]byte(name)); p == nil || !p.isListed() {
@@ -422,38 +430,57 @@ func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
 	return nil
 }
 
-// checkBalances returns a FieldError if, after c, a policy of this cluster would name a balance that cannot pay for it. It checks only
-// the pairs of which c changes a policy.
-func (m *Machine) checkBalances(c Policies) error {
-	changed := make(map[string]*policy.Policy, len(c.Put)+len(c.Delete)) // nil for a deleted policy
+// definitions has the definitions of the listed policies as they would be after a change.
+type definitions struct {
+	m *Machine
+	// changed has the policies of the change, with nil for a deleted one.
+	changed map[string]*policy.Policy
+}
+
+func (m *Machine) definitionsAfter(c Policies) definitions {
+	changed := make(map[string]*policy.Policy, len(c.Put)+len(c.Delete))
 	for _, name := range c.Delete {
 		changed[name] = nil
 	}
 	for i := range c.Put {
 		changed[c.Put[i].Name] = &c.Put[i]
 	}
-	after := func(name string) *policy.Policy {
-		q, isChanged := changed[name]
-		if p := m.lookUpPolicy([]byte(name)); !isChanged && p != nil && p.isListed() {
-			return &p.Policy
-		}
-		return q
+	return definitions{m, changed}
+}
+
+// lookUp returns the named definition, or nil.
+func (d definitions) lookUp(name string) *policy.Policy {
+	q, isChanged := d.changed[name]
+	if p := d.m.lookUpPolicy([]byte(name)); !isChanged && p != nil && p.isListed() {
+		return &p.Policy
 	}
-	concerned := slices.Sorted(maps.Keys(changed))
-	for _, name := range slices.Clone(concerned) {
-		if p := m.lookUpPolicy([]byte(name)); p != nil {
-			concerned = append(concerned, p.drawers...)
+	return q
+}
+
+// changedAnd returns the sorted names of the changed policies, followed by the names of those that refer to each of them at present.
+func (d definitions) changedAnd(referrersOf func(*policyState) []string) []string {
+	names := slices.Sorted(maps.Keys(d.changed))
+	for _, name := range slices.Clone(names) {
+		if p := d.m.lookUpPolicy([]byte(name)); p != nil {
+			names = append(names, referrersOf(p)...)
 		}
 	}
-	for _, name := range concerned {
-		p := after(name)
+	return names
+}
+
+// checkBalances returns a FieldError if, after c, a policy of this cluster would name a balance that cannot pay for it. It checks only
+// the pairs of which c changes a policy.
+func (m *Machine) checkBalances(c Policies) error {
+	after := m.definitionsAfter(c)
+	for _, name := range after.changedAnd(func(p *policyState) []string { return p.drawers }) {
+		p := after.lookUp(name)
 		if p == nil || p.Then == "" || m.Inherits(name) {
 			continue
 		}
 		if m.Inherits(p.Then) {
 			return fieldError("then", p.Then, "a local balance in the local policy %q, because one command charges both", name)
 		}
-		if err := p.CheckBalance(after(p.Then)); err != nil {
+		if err := p.CheckBalance(after.lookUp(p.Then)); err != nil {
 			return fieldError("then", p.Then, "a prepaid balance that can pay for policy %q: %v", name, err)
 		}
 	}

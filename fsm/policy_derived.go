@@ -64,6 +64,15 @@ func (p *policyState) windowsOf(lookUp func(name []byte) *policyState) (all []*p
 	return all
 }
 
+// recordOwnerOf returns the policy that has the key records for p: p itself, or the policy of which p is a window. It
+// returns nil if that policy is gone.
+func (s *state) recordOwnerOf(p *policyState) *policyState {
+	if p.WindowOf == "" {
+		return p
+	}
+	return s.lookUpPolicy([]byte(p.WindowOf))
+}
+
 // windowName returns the name that the derived policy p has among the windows of its policy.
 func (p *policyState) windowName() string {
 	return strings.TrimPrefix(strings.TrimPrefix(p.Name, p.WindowOf), policy.WindowSeparator)

@@ -289,7 +289,7 @@ func (m *Machine) isExemptFromMaxKeys(p *policyState, key []byte) bool {
 	if m.keys.guaranteesRoom(p, key, m.now) {
 		return true
 	}
-	balance := m.keys.recordOwnerOf(p)
+	balance := m.recordOwnerOf(p)
 	if balance != nil && balance.Then != "" {
 		balance = m.lookUpPolicy([]byte(balance.Then))
 	}

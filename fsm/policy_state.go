@@ -33,6 +33,9 @@ type policyState struct {
 	// pooledUntil is the time until which the policy's sketch may hold what other policies have counted in a pool that the
 	// policy has left, or 0.
 	pooledUntil clock.Millis
+	// sharedSketchedUntil is the time until which the policy's sketch may hold the usage of keys that have shared records, because it has
+	// counted them before the policy got its present source of plans. It may be 0.
+	sharedSketchedUntil clock.Millis
 	// leasesAwaitedUntil is the time, on the cluster clock, until which credits that were leased before the policy began to count at
 	// the owner may come back, or 0; see charge_transition.go.
 	leasesAwaitedUntil clock.Millis
@@ -138,6 +141,9 @@ type policyState struct {
 	// drawers lists the sorted names of this cluster's policies that draw on the policy's count; see policy.Policy.Then. It is never
 	// modified in place.
 	drawers []string
+	// dependents lists the sorted names of the policies that take their plans from this one; see policy_plans.go. It is never modified in
+	// place.
+	dependents []string
 	// longestReserveFor is the longest policy.Rule.ReserveFor of the rules that name the policy, if this cluster grants its permits, or
 	// else 0.
 	longestReserveFor clock.Millis
@@ -166,6 +172,7 @@ var policyTable = tableSpec[policyState]{
 			m.bounds.recountPolicies()
 			m.rebuildMembers()
 			m.rebuildDrawers()
+			m.rebuildDependents()
 			m.rebuildLongestReserveFor()
 			m.mayBeReopening = m.recovery.At != 0
 		},
@@ -299,6 +306,7 @@ const (
 	tagPolicyDelegation
 	tagPolicyLeasesAwaitedUntil
 	tagPolicyRuleOutcomes
+	tagPolicySharedSketchedUntil
 )
 
 // These are the optional fields of a policy's record that concern assumed and missing usage.
@@ -335,6 +343,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendPolicyDelegation(appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil), tagPolicyDelegation, &p.policyDelegation)
 	b = appendNumberField(b, tagPolicyLeasesAwaitedUntil, p.leasesAwaitedUntil)
 	b = appendRuleOutcomes(b, tagPolicyRuleOutcomes, p.ruleOutcomes)
+	b = appendNumberField(b, tagPolicySharedSketchedUntil, p.sharedSketchedUntil)
 	b = appendNumberField(appendAssumedSums(b, tagPolicyAssumed, &p.Counters.assumed), tagPolicyReleasedBefore, p.releasedBefore)
 	b = appendNumberField(appendGaps(b, tagPolicyGaps, p.gaps), tagPolicyShadowSince, p.shadowSince)
 	b = appendNumberField(appendNumberField(b, tagPolicyFallbackRemovedAt, p.fallbackRemovedAt), tagPolicyCountingSince, p.countingSince)
@@ -377,6 +386,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.policyDelegation = r.policyDelegation(tagPolicyDelegation)
 	p.leasesAwaitedUntil = clock.Millis(r.numberField(tagPolicyLeasesAwaitedUntil, uint64(clock.MaxInstant)))
 	p.ruleOutcomes = r.ruleOutcomes(tagPolicyRuleOutcomes)
+	p.sharedSketchedUntil = clock.Millis(r.numberField(tagPolicySharedSketchedUntil, uint64(clock.MaxInstant)))
 	p.Counters.assumed = r.assumedSums(tagPolicyAssumed)
 	p.releasedBefore, p.gaps = versionStamp(r.numberField(tagPolicyReleasedBefore, math.MaxUint32)), r.gaps(tagPolicyGaps)
 	p.shadowSince = clock.Millis(r.numberField(tagPolicyShadowSince, uint64(clock.MaxInstant)))

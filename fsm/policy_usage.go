@@ -38,7 +38,8 @@ type UsageEffect struct {
 	KeyRecords int
 	// Sketch is true if the usage in the policy's sketch is forgotten too.
 	Sketch bool
-	// PlanRecords is the number of key records that name a plan which the change removes.
+	// PlanRecords is the number of keys that get another plan or billing period, because the change removes their plan, or makes another
+	// policy store the plans.
 	PlanRecords int
 	// DeniedKeys is the number of keys in use that have room for a request now, and would have none after the change.
 	// It covers all windows of the policy, and is 0 in their own effects. It leaves out the keys in the sketch,

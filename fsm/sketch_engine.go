@@ -124,6 +124,19 @@ func (e *sketchEngine) estimate(sketch, key []byte, by strategy.Strategy, now cl
 	return usage
 }
 
+// expiryOf returns when all present usage in a sketch has expired, on the cluster clock, or 0 if the sketch has no pages.
+func (e *sketchEngine) expiryOf(sketch []byte) (last clock.Millis) {
+	if e.sketches[string(sketch)] == nil {
+		return 0
+	}
+	for _, page := range cow.All(e.pages) { // any order: the result is a maximum
+		if page.sketch == string(sketch) {
+			last = max(last, page.expiresAt)
+		}
+	}
+	return last
+}
+
 // mayHaveFleetLeases reports whether the estimate of a key may include Fleet leases.
 func (e *sketchEngine) mayHaveFleetLeases(sketch, key []byte) bool {
 	counts := e.sketches[string(sketch)]

@@ -104,6 +104,9 @@ func Describe(p *Policy) string {
 	if p.BlockFor > 0 {
 		b.WriteString(", then blocked for " + FormatPeriod(float64(p.BlockFor)))
 	}
+	if p.IsDependent() {
+		b.WriteString("; plans from " + p.PlansFrom)
+	}
 	if p.Fallback != nil {
 		b.WriteString("; fallback " + Describe(p.Fallback))
 	}

@@ -57,6 +57,7 @@ const (
 	noteSizesRecall   = "; where a limit is lower, edges return their excess credits, and unreachable edges stop within "
 	noteNoPlan        = "keys on a removed plan (%s) fall back to their pattern or the policy's limit, " +
 		"and requests that name it are refused"
+	noteOwnPlans   = "the policy stores its own plans, as before"
 	noteNoPattern  = "keys that match a removed pattern (%s) fall back to a shorter pattern or the policy's limit"
 	noteNewWindow  = "applies immediately, and every key starts with no usage in it"
 	noteNoWindow   = "no longer applies"
@@ -159,7 +160,7 @@ func effectsOfAdding(p Policy) []string {
 	if note := leasingNote(&p); note != "" {
 		notes = append(notes, note)
 	}
-	return append(notes, effectsOnFallback(&Policy{}, &p)...)
+	return slices.Concat(notes, effectsOnPlanSource(&Policy{}, &p), effectsOnFallback(&Policy{}, &p), warnOfFallbackPlans(&Policy{}, &p))
 }
 
 // effectsOfDeleting returns the notes for deleting p.
@@ -229,7 +230,9 @@ func effects(o, n Policy) []string {
 	note(n.OnMaxKeys != o.OnMaxKeys || sameKind && n.Overflow() != o.Overflow(), overflowNotes[n.Overflow()])
 	notes = append(notes, effectsOfCountingAtOwner(&o, &n)...)
 	notes = slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnBalances(&o, &n), effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
-	notes = slices.Concat(notes, effectsOnThen(&o, &n), effectsOnFallback(&o, &n), effectsOnJournal(&o, &n))
+	notes = slices.Concat(notes, effectsOnPlanSource(&o, &n), effectsOnThen(&o, &n), effectsOnFallback(&o, &n), warnOfFallbackPlans(&o, &n))
+	notes = append(notes, effectsOnJournal(&o, &n)...)
+	note(len(notes) == 0 && n.PlansFrom != o.PlansFrom, noteOwnPlans)
 	note(len(notes) == 0 && n.ThrottleKit != o.ThrottleKit, noteOrigin)
 	note(len(notes) == 0 && n.Leasing != o.Leasing, noteLeasing)
 	note(len(notes) == 0 && n.Description != o.Description, noteDescription)

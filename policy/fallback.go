@@ -3,6 +3,7 @@ package policy
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 
@@ -146,6 +147,22 @@ func effectsOnFallback(o, n *Policy) []string {
 		note += ", plus overdrafts"
 	}
 	return []string{note}
+}
+
+// noteFallbackIgnoresPlans explains that a region that is cut off has no key records.
+const noteFallbackIgnoresPlans = "warning: the fallback ignores the plans that are stored for keys: " +
+	"in a cut, a paying customer gets the fallback's own limit, unless each request names the plan"
+
+// warnOfFallbackPlans returns a warning if n has a fallback and plans, and the change from o concerns either of them. o is the zero
+// Policy if n is new.
+func warnOfFallbackPlans(o, n *Policy) []string {
+	before, _ := o.FallbackPolicy()
+	after, hasFallback := n.FallbackPolicy()
+	isChanged := !before.Equal(after) || !maps.Equal(o.Plans, n.Plans) || o.PlansFrom != n.PlansFrom
+	if !hasFallback || len(n.Plans) == 0 || !isChanged {
+		return nil
+	}
+	return []string{noteFallbackIgnoresPlans}
 }
 
 // mostUnitsInAnHour returns an upper bound on the units that a key of the size s is admitted within any one hour.

@@ -114,3 +114,28 @@ func TestMostUnitsInAnHour(t *testing.T) {
 		}
 	})
 }
+
+func TestPreviewWarnsThatAFallbackIgnoresStoredPlans(t *testing.T) {
+	const limit, fallback, plans = "limit: 9, period: 1h", ", fallback: {limit: 3, period: 1m}", ", plans: {pro: {limit: 50}}"
+	for _, c := range []struct {
+		before, after string
+		warns         bool
+	}{
+		{"", limit + fallback + plans, true},
+		{limit + plans, limit + fallback + plans, true},
+		{limit + fallback, limit + fallback + plans, true},
+		{limit + fallback + plans, limit + fallback + plans + ", plansFrom: other", true},
+		{limit + fallback + plans, limit + fallback + plans + ", description: text", false},
+		{"", limit + fallback, false},
+		{"", limit + plans, false},
+	} {
+		var current []Policy
+		if c.before != "" {
+			current = mustParse(t, nativeFile(c.before))
+		}
+		got := Preview(current, mustParse(t, nativeFile(c.after)), false)[0]
+		if slices.Contains(got.Notes, noteFallbackIgnoresPlans) != c.warns {
+			t.Errorf("from {%s} to {%s}:\n%s", c.before, c.after, got)
+		}
+	}
+}

@@ -36,7 +36,7 @@ func ParseAll(sources []Source, strict bool) (File, error) {
 		all.Warnings.merge(&t.warnings)
 	}
 	if len(problems.List) == 0 {
-		checkBalances(all.Policies, first, &problems)
+		checkReferences(all.Policies, first, &problems, &all.Warnings)
 	}
 	if len(problems.List) > 0 {
 		return File{}, &problems
@@ -69,19 +69,40 @@ func (t *fileParser) rejectRedefined(policies []Policy, first map[string]*filePa
 	}
 }
 
-// checkBalances adds a problem for each policy whose balance is among the policies, and cannot pay for it. A balance that is
-// missing may be in the cluster. files has the file that defines each policy.
-func checkBalances(policies []Policy, files map[string]*fileParser, problems *Problems) {
-	for i := range policies {
-		p := &policies[i]
-		if files[p.Then] == nil {
-			continue
+// checkReferences adds a problem for each policy that does not suit its balance or the source of its plans, and for each that reuses the
+// name of a plan. A balance or a source that is missing may be in the cluster. files has the file that defines each policy.
+func checkReferences(policies []Policy, files map[string]*fileParser, problems, warnings *Problems) {
+	report := func(to *Problems, name, key string, err error) {
+		if t := files[name]; err != nil {
+			to.add(t.file, t.lines[name], nil, "policy %q: %s: %v", name, key, err)
 		}
-		balance := &policies[slices.IndexFunc(policies, func(q Policy) bool { return q.Name == p.Then })]
-		if err := p.CheckBalance(balance); err != nil {
-			t := &fileParser{file: files[p.Name].file}
-			t.reject(files[p.Name].lines[p.Name], nil, "policy %q: then: %v", p.Name, err)
-			problems.merge(&t.problems)
+	}
+	all, positions := make([]*Policy, len(policies)), make(map[string]int, len(policies))
+	for i := range policies {
+		all[i], positions[policies[i].Name] = &policies[i], i
+	}
+	for _, p := range all {
+		if i, isHere := positions[p.Then]; isHere {
+			report(problems, p.Name, "then", p.CheckBalance(all[i]))
+		}
+		if i, isHere := positions[p.PlansFrom]; isHere && p.IsDependent() {
+			report(problems, p.Name, "plansFrom", p.CheckPlanSource(all[i]))
+		}
+	}
+	for reused := range ReusedPlans(all, func(string) *Policy { return nil }) {
+		report(problems, reused.Policy, plansKey.name, reused)
+	}
+	// A file does not say which policy has had a plan first. If a policy without plansFrom follows one that names itself, a cluster that
+	// has only the latter refuses the file, and any other cluster accepts it.
+	ifNamesItself := func(name string) *Policy {
+		if p := all[positions[name]]; p.PlansFrom == name {
+			return p
+		}
+		return nil
+	}
+	for reused := range ReusedPlans(all, ifNamesItself) {
+		if positions[reused.Other] < positions[reused.Policy] {
+			report(warnings, reused.Policy, plansKey.name, reused)
 		}
 	}
 }

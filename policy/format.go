@@ -9,8 +9,8 @@ import (
 )
 
 // Format encodes valid policies as a native YAML file. It sorts them by name and omits keys that
-// have their default value. Parse returns the same policies from the result, without warnings, and
-// equal sets of policies give equal bytes.
+// have their default value. Parse returns the same policies from the result, and equal sets of
+// policies give equal bytes.
 func Format(policies []Policy) []byte {
 	var limits, domains bytes.Buffer
 	for _, p := range slices.SortedFunc(slices.Values(policies), compareNames) {

@@ -307,6 +307,11 @@ var (
 // drawPolicies draws a valid set, sorted by name.
 func drawPolicies(t *rapid.T, label string, name *rapid.Generator[string]) []Policy {
 	set := rapid.SliceOfNDistinct(drawPolicy(name), 0, 5, func(p Policy) string { return p.Name }).Draw(t, label)
+	for i := range set {
+		if p := &set[i]; len(p.Plans) > 0 { // Several policies may have drawn the same plan.
+			p.PlansFrom = p.Name
+		}
+	}
 	slices.SortFunc(set, compareNames)
 	return set
 }

@@ -21,9 +21,9 @@ var (
 		"strategy", "limit", "period", "burst", "maxDelay", "buckets", "anchor", "timezone", "weekStartsOn", "billingPeriods",
 	}
 	policyKeys = slices.Concat(limitKeys, []string{
-		"description", "overdraft", "fairShare", "concurrency", "counter", "then", "journal", "plans", "patterns", "windows", "blockFor",
-		"shadow", "maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", FallbackName, "applicationRefunds",
-		"throttlekit",
+		"description", "overdraft", "fairShare", "concurrency", "counter", "then", "journal", "plansFrom", "plans", "patterns", "windows",
+		"blockFor", "shadow", "maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", FallbackName,
+		"applicationRefunds", "throttlekit",
 	})
 )
 
@@ -132,7 +132,7 @@ func (m section) readOptions(p *Policy) {
 	if counter := m.text("counter"); counter != p.Name {
 		p.Counter = counter
 	}
-	p.Then, p.Journal = m.text("then"), m.boolean("journal")
+	p.Then, p.Journal, p.PlansFrom = m.text("then"), m.boolean("journal"), m.text("plansFrom")
 	p.BlockFor = m.millis("blockFor", 1, escrow.MaxPeriod, 0)
 	p.MaxKeys = int(m.whole("maxKeys", 1, MaxMaxKeys, 0))
 	if name, ok := m.choice("onMaxKeys", Sketch.String(), "got", overflowNames); ok {

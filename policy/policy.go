@@ -115,6 +115,9 @@ type Policy struct {
 	// Plans and Patterns give some keys another size of limit, on the same count. A key gets a plan from
 	// its record or from the request, and otherwise the pattern that SizeTable.Match selects.
 	Plans, Patterns Sizes
+	// PlansFrom names the policy that stores the plans and the billing periods of the keys, and whose blocks apply too; see IsDependent.
+	// It is empty or the policy's own name if the policy stores them itself. Its own name allows it to reuse the plan names of others.
+	PlansFrom string
 	// Windows lists up to MaxWindows further limits, sorted by name. A request is charged to the policy's own
 	// limit and to all of these, or to none of them. Each element has the window's name, strategy, limit and
 	// Shadow, and the sizes that the policy's plans and patterns give to the window. Its other fields are zero.

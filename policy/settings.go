@@ -116,6 +116,7 @@ func settings(p Policy) []setting {
 	}
 	w.flag("applicationRefunds", p.ApplicationRefunds)
 	w.wordIf(p.ThrottleKit != Origin{}, "throttlekit", p.ThrottleKit.format())
+	w.wordIf(p.PlansFrom != "", "plansFrom", formatText(p.PlansFrom))
 	return slices.Concat(w.list, formatWindows(&p), plansKey.format(&p), patternsKey.format(&p))
 }
 

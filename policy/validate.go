@@ -80,6 +80,7 @@ func (p *Policy) check() (c checker) {
 	p.checkCounter(&c)
 	p.checkJournal(&c)
 	p.checkLeasing(&c)
+	p.checkPlansFrom(&c)
 	c.refuseFor(plansKey.name, plansKey.check(p))
 	c.refuseFor(patternsKey.name, cmp.Or(patternsKey.check(p), checkNetworks(p.Patterns)))
 	p.checkWindows(&c)

@@ -28,6 +28,9 @@ func (p *Policy) WindowPolicies() []Policy {
 		w.MaxKeys, w.OnMaxKeys, w.Leasing.Never = p.MaxKeys, p.Overflow(), true
 		w.Overdraft, w.Shadow, w.ApplicationRefunds = p.Overdraft, w.Shadow || p.Shadow, p.ApplicationRefunds
 		w.Journal = p.IsJournaled() && w.HasFixedWindows()
+		if p.IsDependent() {
+			w.PlansFrom = p.PlansFrom
+		}
 		w.Plans, w.Patterns = completeSizes(w.Plans, p.Plans, sizeInWindow), completeSizes(w.Patterns, p.Patterns, sizeInWindow)
 	}
 	return all

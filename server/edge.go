@@ -18,7 +18,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
@@ -313,11 +312,6 @@ func (b edgeBackend) Decide(ctx context.Context, r *decide.Request) (decide.Resu
 func (b edgeBackend) Undo(ctx context.Context, r *decide.Request) (decide.Result, error) {
 	res, err := b.edge.decider.Undo(ctx, r)
 	return res, rpcerr.Public(err, b.edge.cfg.Log)
-}
-
-// TraitsOf implements httpapi.Backend.
-func (b edgeBackend) TraitsOf(policy string) *tkcoordv1.PolicyTraits {
-	return b.Catalog().TraitsOf(policy)
 }
 
 // NodeState implements httpapi.Backend. An edge is never a leader, and is worth asking even in an outage, because it has its leases.

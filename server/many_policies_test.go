@@ -30,7 +30,7 @@ func manyPolicies(seed byte, n int) string {
 	random, name := rand.NewChaCha8([32]byte{seed}), make([]byte, policy.MaxNameLen*3/4)
 	for i := range n {
 		_, _ = random.Read(name)
-		fmt.Fprintf(&b, "  %q: {limit: %d, period: month, timezone: %s, plans: {pro: {limit: %d}}}\n",
+		fmt.Fprintf(&b, "  %q: {limit: %d, period: month, timezone: %s, plans: {pro%[2]d: {limit: %[4]d}}}\n",
 			base64.RawURLEncoding.EncodeToString(name), i+1, []string{"Europe/Paris", "America/Chicago"}[i%2], 10*i+10)
 	}
 	return b.String()

@@ -2866,6 +2866,9 @@ type Policy struct {
 	Then string `protobuf:"bytes,34,opt,name=then,proto3" json:"then,omitempty"`
 	// If true, nodes write a line to their journal for each change of a count.
 	Journal bool `protobuf:"varint,35,opt,name=journal,proto3" json:"journal,omitempty"`
+	// The name of the policy that stores the plans and the billing periods of the keys, and whose blocks
+	// apply too. It is empty or the policy's own name if the policy stores them itself.
+	PlansFrom string `protobuf:"bytes,36,opt,name=plans_from,json=plansFrom,proto3" json:"plans_from,omitempty"`
 	// Set for the kind concurrency.
 	Concurrency *Concurrency `protobuf:"bytes,11,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
 	// The rules of a domain, in order.
@@ -3013,6 +3016,13 @@ func (x *Policy) GetJournal() bool {
 		return x.Journal
 	}
 	return false
+}
+
+func (x *Policy) GetPlansFrom() string {
+	if x != nil {
+		return x.PlansFrom
+	}
+	return ""
 }
 
 func (x *Policy) GetConcurrency() *Concurrency {
@@ -5366,7 +5376,8 @@ type UsageEffect struct {
 	RecordsKeptUntilMs int64 `protobuf:"varint,8,opt,name=records_kept_until_ms,json=recordsKeptUntilMs,proto3" json:"records_kept_until_ms,omitempty"`
 	// The number of key records and blocks of a deleted policy that apply again after the change.
 	RestoredKeyRecords int64 `protobuf:"varint,9,opt,name=restored_key_records,json=restoredKeyRecords,proto3" json:"restored_key_records,omitempty"`
-	// The number of key records that name a plan which the change removes. It needs consent.
+	// The number of keys that get another plan or billing period, because the change removes their plan,
+	// or makes another policy store the plans. It needs consent.
 	PlanRecords int64 `protobuf:"varint,10,opt,name=plan_records,json=planRecords,proto3" json:"plan_records,omitempty"`
 	// The number of keys in use that have room for a request now, and would have none after the change. It
 	// leaves out the keys in the sketch, and assumes that no request names a plan.
@@ -8292,7 +8303,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
 	"\tin_region\x18\x04 \x01(\bR\binRegion\x12.\n" +
 	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\x12\x19\n" +
-	"\bmay_hold\x18L \x01(\bR\amayHold\"\x9e\t\n" +
+	"\bmay_hold\x18L \x01(\bR\amayHold\"\xbd\t\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vdescription\x18\x1b \x01(\tR\vdescription\x12\x12\n" +
@@ -8304,7 +8315,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\toverdraft\x18\x1c \x01(\bR\toverdraft\x12\x18\n" +
 	"\acounter\x18\f \x01(\tR\acounter\x12\x12\n" +
 	"\x04then\x18\" \x01(\tR\x04then\x12\x18\n" +
-	"\ajournal\x18# \x01(\bR\ajournal\x129\n" +
+	"\ajournal\x18# \x01(\bR\ajournal\x12\x1d\n" +
+	"\n" +
+	"plans_from\x18$ \x01(\tR\tplansFrom\x129\n" +
 	"\vconcurrency\x18\v \x01(\v2\x17.tkcoord.v1.ConcurrencyR\vconcurrency\x12&\n" +
 	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\x123\n" +
 	"\x05plans\x18\x17 \x03(\v2\x1d.tkcoord.v1.Policy.PlansEntryR\x05plans\x12<\n" +

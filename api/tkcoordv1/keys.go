@@ -33,6 +33,19 @@ func (x *KeyRecord) SetWindow(name string, exception *WindowException) {
 	x.Windows[name] = exception
 }
 
+// PlanRecord returns the record that has the key's plan and billing period, or nil. x may be nil.
+func (x *KeyStatus) PlanRecord() *KeyRecord {
+	if x.GetPlansFrom() != "" {
+		return x.SharedRecord
+	}
+	return x.GetRecord()
+}
+
+// HasBlockingRecord reports whether the key's own record or its shared record blocks it. x may be nil.
+func (x *KeyStatus) HasBlockingRecord() bool {
+	return x.GetRecord().GetBlocked() || x.GetSharedRecord().GetBlocked()
+}
+
 // PolicyOf returns the name of the policy to which a change of the request applies.
 func (x *SetKeysRequest) PolicyOf(c *KeyChange) string { return cmp.Or(c.GetPolicy(), x.GetPolicy()) }
 

@@ -717,8 +717,14 @@ type KeyStatus struct {
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// The key, such as a customer's ID.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// The key's record. It is absent if the key has none.
+	// The key's record. It is absent if the key has none. It has no plan and no period if plans_from is
+	// set.
 	Record *KeyRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
+	// The policy that stores the key's plan and billing period, if that is another one.
+	PlansFrom string `protobuf:"bytes,34,opt,name=plans_from,json=plansFrom,proto3" json:"plans_from,omitempty"`
+	// The plan, the billing period and the block in the key's record under plans_from, which apply under
+	// this policy too. It is absent if that record has none of them.
+	SharedRecord *KeyRecord `protobuf:"bytes,35,opt,name=shared_record,json=sharedRecord,proto3" json:"shared_record,omitempty"`
 	// The limit in force, without top-ups. It is 0 if unlimited is true.
 	Limit     int64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	Unlimited bool  `protobuf:"varint,5,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
@@ -855,6 +861,20 @@ func (x *KeyStatus) GetKey() string {
 func (x *KeyStatus) GetRecord() *KeyRecord {
 	if x != nil {
 		return x.Record
+	}
+	return nil
+}
+
+func (x *KeyStatus) GetPlansFrom() string {
+	if x != nil {
+		return x.PlansFrom
+	}
+	return ""
+}
+
+func (x *KeyStatus) GetSharedRecord() *KeyRecord {
+	if x != nil {
+		return x.SharedRecord
 	}
 	return nil
 }
@@ -3993,12 +4013,14 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xa9\n" +
-	"\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\x84\v\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
-	"\x06record\x18\x03 \x01(\v2\x15.tkcoord.v1.KeyRecordR\x06record\x12\x14\n" +
+	"\x06record\x18\x03 \x01(\v2\x15.tkcoord.v1.KeyRecordR\x06record\x12\x1d\n" +
+	"\n" +
+	"plans_from\x18\" \x01(\tR\tplansFrom\x12:\n" +
+	"\rshared_record\x18# \x01(\v2\x15.tkcoord.v1.KeyRecordR\fsharedRecord\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\x03R\x05limit\x12\x1c\n" +
 	"\tunlimited\x18\x05 \x01(\bR\tunlimited\x12\x14\n" +
 	"\x05burst\x18\x06 \x01(\x03R\x05burst\x12\x16\n" +
@@ -4370,67 +4392,68 @@ var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	3,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
 	46, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
 	3,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
-	0,  // 4: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	47, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
-	10, // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
-	7,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
-	9,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
-	8,  // 9: tkcoord.v1.KeyStatus.previous:type_name -> tkcoord.v1.PreviousPeriod
-	8,  // 10: tkcoord.v1.KeyStatus.before_previous:type_name -> tkcoord.v1.PreviousPeriod
-	7,  // 11: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	7,  // 12: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
-	15, // 13: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
-	1,  // 14: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
-	7,  // 15: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
-	18, // 16: tkcoord.v1.ListKeysResponse.incomplete:type_name -> tkcoord.v1.Incomplete
-	2,  // 17: tkcoord.v1.Incomplete.reason:type_name -> tkcoord.v1.IncompleteReason
-	23, // 18: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
-	47, // 19: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
-	26, // 20: tkcoord.v1.ListReservationsResponse.reservations:type_name -> tkcoord.v1.ReservationStatus
-	27, // 21: tkcoord.v1.ReservationStatus.estimates:type_name -> tkcoord.v1.ReservationEstimate
-	48, // 22: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
-	5,  // 23: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	7,  // 24: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 25: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
-	7,  // 26: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
-	37, // 27: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
-	7,  // 28: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	7,  // 29: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	7,  // 30: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 31: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
-	11, // 32: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	13, // 33: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
-	16, // 34: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	21, // 35: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
-	30, // 36: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	32, // 37: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	35, // 38: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
-	33, // 39: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
-	38, // 40: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	39, // 41: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	43, // 42: tkcoord.v1.Keys.PauseKey:input_type -> tkcoord.v1.PauseKeyRequest
-	19, // 43: tkcoord.v1.Keys.ReleaseAssumed:input_type -> tkcoord.v1.ReleaseAssumedRequest
-	24, // 44: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
-	28, // 45: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
-	12, // 46: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	14, // 47: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
-	17, // 48: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	22, // 49: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
-	31, // 50: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	40, // 51: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	36, // 52: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
-	34, // 53: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
-	41, // 54: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	42, // 55: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	44, // 56: tkcoord.v1.Keys.PauseKey:output_type -> tkcoord.v1.PauseKeyResponse
-	20, // 57: tkcoord.v1.Keys.ReleaseAssumed:output_type -> tkcoord.v1.ReleaseAssumedResponse
-	25, // 58: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
-	29, // 59: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
-	46, // [46:60] is the sub-list for method output_type
-	32, // [32:46] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	3,  // 4: tkcoord.v1.KeyStatus.shared_record:type_name -> tkcoord.v1.KeyRecord
+	0,  // 5: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
+	47, // 6: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	10, // 7: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
+	7,  // 8: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
+	9,  // 9: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
+	8,  // 10: tkcoord.v1.KeyStatus.previous:type_name -> tkcoord.v1.PreviousPeriod
+	8,  // 11: tkcoord.v1.KeyStatus.before_previous:type_name -> tkcoord.v1.PreviousPeriod
+	7,  // 12: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	7,  // 13: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
+	15, // 14: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
+	1,  // 15: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
+	7,  // 16: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
+	18, // 17: tkcoord.v1.ListKeysResponse.incomplete:type_name -> tkcoord.v1.Incomplete
+	2,  // 18: tkcoord.v1.Incomplete.reason:type_name -> tkcoord.v1.IncompleteReason
+	23, // 19: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
+	47, // 20: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
+	26, // 21: tkcoord.v1.ListReservationsResponse.reservations:type_name -> tkcoord.v1.ReservationStatus
+	27, // 22: tkcoord.v1.ReservationStatus.estimates:type_name -> tkcoord.v1.ReservationEstimate
+	48, // 23: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
+	5,  // 24: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	7,  // 25: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 26: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
+	7,  // 27: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
+	37, // 28: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
+	7,  // 29: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	7,  // 30: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	7,  // 31: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	4,  // 32: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
+	11, // 33: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	13, // 34: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
+	16, // 35: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	21, // 36: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
+	30, // 37: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	32, // 38: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	35, // 39: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
+	33, // 40: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
+	38, // 41: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	39, // 42: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	43, // 43: tkcoord.v1.Keys.PauseKey:input_type -> tkcoord.v1.PauseKeyRequest
+	19, // 44: tkcoord.v1.Keys.ReleaseAssumed:input_type -> tkcoord.v1.ReleaseAssumedRequest
+	24, // 45: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
+	28, // 46: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
+	12, // 47: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	14, // 48: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	17, // 49: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	22, // 50: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
+	31, // 51: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	40, // 52: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	36, // 53: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
+	34, // 54: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
+	41, // 55: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	42, // 56: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	44, // 57: tkcoord.v1.Keys.PauseKey:output_type -> tkcoord.v1.PauseKeyResponse
+	20, // 58: tkcoord.v1.Keys.ReleaseAssumed:output_type -> tkcoord.v1.ReleaseAssumedResponse
+	25, // 59: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
+	29, // 60: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
+	47, // [47:61] is the sub-list for method output_type
+	33, // [33:47] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }

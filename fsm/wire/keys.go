@@ -45,7 +45,7 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 		Used: int64(s.Used), Assumed: int64(s.Assumed), Released: int64(s.Released), Leased: int64(s.Leased), ToppedUp: int64(s.ToppedUp),
 		Forgiven: int64(s.Forgiven), Reserved: int64(s.Reserved), Then: s.Then, Balance: int64(s.Balance), Drawn: int64(s.Drawn),
 		ResetAtMs: int64(s.ResetAt), NowMs: int64(now), InFlight: s.InFlight, Waiting: s.Waiting, Window: s.Window, Known: s.IsKnown(),
-		PausedUntilMs: int64(s.PausedUntil),
+		PausedUntilMs: int64(s.PausedUntil), PlansFrom: s.PlansFrom, SharedRecord: keyRecordToProto(&s.SharedRecord),
 	}
 	if s.BlockedUntil != fsm.Forever {
 		w.BlockedUntilMs = int64(s.BlockedUntil)
@@ -169,7 +169,10 @@ func ListKeysResponse(req *tkcoordv1.ListKeysRequest, page []fsm.KeyStatus, more
 
 func listedKeyToProto(req *tkcoordv1.ListKeysRequest, s *fsm.KeyStatus, now clock.Millis) *tkcoordv1.KeyStatus {
 	if req.OmitUsage {
-		return &tkcoordv1.KeyStatus{Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record)}
+		return &tkcoordv1.KeyStatus{
+			Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record),
+			PlansFrom: s.PlansFrom, SharedRecord: keyRecordToProto(&s.SharedRecord),
+		}
 	}
 	return listedStatusToProto(req.Policy, s, now)
 }

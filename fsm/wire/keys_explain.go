@@ -91,7 +91,7 @@ func ExplainUndecidedKey(s *tkcoordv1.KeyStatus, why string) {
 
 // IsKeyBlocked reports whether the key of s is denied whatever its usage is, or would be without shadow mode.
 func IsKeyBlocked(s *tkcoordv1.KeyStatus) bool {
-	return s.Record.GetBlocked() || s.BlockedUntilMs != 0 || strategy.PropertiesOf(strategy.Reason(s.Reason)).IsBlock
+	return s.HasBlockingRecord() || s.BlockedUntilMs != 0 || strategy.PropertiesOf(strategy.Reason(s.Reason)).IsBlock
 }
 
 // bindingWindow returns the status of the window that determines the decision in s, or nil if the policy's
@@ -215,15 +215,26 @@ func explainBlock(s *tkcoordv1.KeyStatus, retry string) string {
 		return "the key is paused, as applications request when a partner tells them to slow down." + retry +
 			" To allow requests sooner, unblock the key."
 	}
-	r := s.Record
-	if !r.GetBlocked() {
-		return "the policy has blocked the key after it exceeded its limit." + retry + " A reset ends the block."
+	own, shared := s.Record, s.SharedRecord
+	switch {
+	case own.GetBlocked() && shared.GetBlocked():
+		return fmt.Sprintf("the key is blocked %s, and under the policy %s %s. To allow requests, lift both blocks.",
+			describeBlockEnd(own), s.PlansFrom, describeBlockEnd(shared))
+	case own.GetBlocked():
+		return "the key is blocked " + describeBlockEnd(own) + ". To allow requests, lift the block."
+	case shared.GetBlocked():
+		return fmt.Sprintf("the key is blocked %s under the policy %s, from which this one takes its plans. "+
+			"To allow requests, lift the block there.", describeBlockEnd(shared), s.PlansFrom)
 	}
-	text := "the key is blocked without an end"
-	if r.BlockedUntilMs != 0 {
-		text = "the key is blocked until " + time.UnixMilli(r.BlockedUntilMs).UTC().Format(time.RFC3339)
+	return "the policy has blocked the key after it exceeded its limit." + retry + " A reset ends the block."
+}
+
+// describeBlockEnd says how long the block of a record lasts.
+func describeBlockEnd(r *tkcoordv1.KeyRecord) string {
+	if r.BlockedUntilMs == 0 {
+		return "without an end"
 	}
-	return text + ". To allow requests, lift the block."
+	return "until " + time.UnixMilli(r.BlockedUntilMs).UTC().Format(time.RFC3339)
 }
 
 // describeSource names the origin of the key's limit.

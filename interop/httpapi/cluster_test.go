@@ -35,7 +35,7 @@ const startTimeout = 2 * time.Minute
 const policies = `version: 2
 policies:
   api:    { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
-  reports: { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
+  reports: { strategy: gcra, limit: 5, period: 240h, plansFrom: reports, plans: { pro: { limit: 20 } } }
   login:  { strategy: gcra, limit: 5, period: 240h, applicationRefunds: true }
   trial:  { strategy: gcra, limit: 1, period: 240h, shadow: true }
   ranges: { strategy: gcra, limit: 2, period: 240h, patterns: { "127.8.0.0/20": { unlimited: true }, "::1/128": { limit: 3 } } }

@@ -31,7 +31,7 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 		Overdraft: p.Overdraft, Counter: p.Counter, Plans: sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns),
 		BlockForMs: int64(p.BlockFor), Shadow: p.Shadow, MaxKeys: int64(p.MaxKeys), NoDenialCache: p.NoDenialCache,
 		NeverFailsOpen: p.NeverFailsOpen, FleetLeases: p.FleetLeases,
-		ApplicationRefunds: p.ApplicationRefunds, Then: p.Then, Journal: p.Journal,
+		ApplicationRefunds: p.ApplicationRefunds, Then: p.Then, Journal: p.Journal, PlansFrom: p.PlansFrom,
 	}
 	if o := p.ThrottleKit; o != (policy.Origin{}) {
 		w.Throttlekit = &tkcoordv1.PolicyOrigin{Strategy: o.Strategy, Block: o.Block}
@@ -90,6 +90,7 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 		FleetLeases:        p.GetFleetLeases(),
 		Then:               p.GetThen(),
 		Journal:            p.GetJournal(),
+		PlansFrom:          p.GetPlansFrom(),
 		ThrottleKit:        policy.Origin{Strategy: p.GetThrottlekit().GetStrategy(), Block: p.GetThrottlekit().GetBlock()},
 	}
 	if q.Counter == q.Name { // A client may spell the default out, as in a policy file.

@@ -16,7 +16,7 @@ import (
 // policyFields has the fields of a policy.Policy, but its maps hold pointers, because fields.CheckConversion cannot change
 // a struct that is stored in a map.
 type policyFields struct {
-	Name, Description, Counter, Then, WindowOf, FallbackOf                                     string
+	Name, Description, Counter, Then, PlansFrom, WindowOf, FallbackOf                          string
 	Overdraft, Shadow, NoDenialCache, NeverFailsOpen, FleetLeases, ApplicationRefunds, Journal bool
 
 	Kind            policy.Kind

@@ -240,7 +240,7 @@ func envoyClient(c *testcluster.Cluster, node int) client {
 func policyFile(specs map[string]string) string {
 	text, rules := "version: 2\npolicies:\n  "+outerPolicy+": {strategy: fixedWindow, limit: 100000000, period: 1h}\n", ""
 	for name, spec := range specs {
-		text += fmt.Sprintf("  %s: {%s}\n", name, spec)
+		text += definePolicy(name, spec)
 		rules += fmt.Sprintf("      %s: {policy: %[1]s, prepaid: true}\n", name)
 	}
 	return text + "domains:\n  " + envoyDomain + ":\n" + rules
@@ -282,3 +282,11 @@ func send(t *testing.T, clients []client, policy string, requests []request) []r
 
 // sleepUntilMultiple sleeps until the next time that is a multiple of d.
 func sleepUntilMultiple(d time.Duration) { time.Sleep(time.Until(time.Now().Truncate(d).Add(d))) }
+
+// definePolicy returns the line of a policy file for a policy that has customers of its own.
+func definePolicy(name, spec string) string {
+	if strings.Contains(spec, "plans:") {
+		spec += ", plansFrom: " + name
+	}
+	return fmt.Sprintf("  %s: {%s}\n", name, spec)
+}

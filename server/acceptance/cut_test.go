@@ -298,7 +298,7 @@ func TestConfigurationsInACut(t *testing.T) {
 	}
 	file := "version: 2\npolicies:\n"
 	for name, spec := range specs {
-		file += fmt.Sprintf("  %s: {%s}\n", name, spec)
+		file += definePolicy(name, spec)
 	}
 	runOnNode(t, file, func(t *testing.T, root *testcluster.Cluster) {
 		region := newFarRegion(root, "eu")

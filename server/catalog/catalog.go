@@ -181,6 +181,18 @@ func (c *Catalog) TraitsOf(name string) *tkcoordv1.PolicyTraits {
 	return nil
 }
 
+// SourceOfRequestedPlans returns the name of the policy that stores the plans of the named one. It returns "" if a request cannot name
+// a plan under the named policy, because that is unknown, has no plans, or is a concurrency limit.
+func (c *Catalog) SourceOfRequestedPlans(name string) string {
+	if c.Lookup(name) == nil { // The policy may just have been added.
+		c.Refresh()
+	}
+	if e := c.Lookup(name); e != nil && len(e.Plans) > 0 && !e.Serves(policy.Acquire) {
+		return e.PlanSource()
+	}
+	return ""
+}
+
 // LimitOf returns the limit that the decisions of a policy report for a key without a limit of its own,
 // or 0 if the policy is unknown.
 func (c *Catalog) LimitOf(name string) int64 {

@@ -99,7 +99,8 @@ func TestCustomerWithSubscription(t *testing.T) {
 		b.cluster.ApplyPolicies(policies + `
   exports: { limit: 10, period: month, billingPeriods: true }
   credits: { limit: 0, period: never }
-  reports: { limit: 10, period: month, plans: { pro: { limit: 20 } }, windows: { daily: { limit: 7, period: day } } }
+  reports: { limit: 10, period: month, plansFrom: reports, plans: { pro: { limit: 20 } },
+    windows: { daily: { limit: 7, period: day } } }
 `)
 		b.api(1, "/v1/keys/topup", `{"policy": "credits", "key": "ann", "amount": 50, "reference": "pay-1"}`)
 		b.api(1, "/v1/check", `{"policy": "credits", "key": "ann", "cost": 8}`)

@@ -141,7 +141,7 @@ func (p *customerPage) checkUnknown(v *visit) {
 // Blocking returns the policies of the page under which the key is blocked.
 func (p customerPage) Blocking() (names []string) {
 	for _, s := range p.Policies.Value.GetStatuses() {
-		if s.Record.GetBlocked() || s.BlockedUntilMs != 0 {
+		if s.HasBlockingRecord() || s.BlockedUntilMs != 0 {
 			names = append(names, s.Policy)
 		}
 	}

@@ -79,7 +79,7 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 		units, overMs = earlier.remaining-s.Remaining, s.NowMs-earlier.atMs
 		basis = "the pace of the last " + formatDuration(overMs)
 	case hasWindows:
-		w := windowAt(p, s.Record, s.NowMs)
+		w := windowAt(p, s.PlanRecord(), s.NowMs)
 		units, overMs = s.Used+s.Drawn+s.Forgiven, max(1000, int64(w.End-w.Start)-(s.ResetAtMs-s.NowMs))
 		basis = "the average pace of this window"
 	case p.NeverResets():

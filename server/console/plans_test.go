@@ -142,3 +142,26 @@ func TestAllowanceLeadsToItsBalance(t *testing.T) {
 		support.get(annsPage).want(200, "Then the balance 4 in hourly", "Paid by the balance 1")
 	})
 }
+
+func TestCustomerUnderADependentPolicy(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		b := newTokenBrowser(t, `version: 2
+policies:
+  api:     { limit: 10, period: month, billingPeriods: true, plans: { pro: { limit: 20 } } }
+  exports: { limit: 1, period: month, billingPeriods: true, plans: { pro: { limit: 500 } }, plansFrom: api }
+`, 1)
+		time.Sleep(3 * time.Minute)
+		const change = `{"policy": "api", "key": "ann", "plan": "pro", "period_start_ms": %d, "period_end_ms": %d}`
+		b.api(1, "/v1/keys/set", fmt.Sprintf(change, time.Now().UnixMilli(), time.Now().Add(10*time.Minute).UnixMilli()))
+		time.Sleep(5 * time.Minute)
+		b.api(100, "/v1/check", `{"policy": "exports", "key": "ann"}`)
+		b.api(100, "/v1/check", `{"policy": "exports", "key": "ann"}`)
+		b.api(100, "/v1/check", `{"policy": "exports", "key": "ann"}`)
+		ops := b.as("operator")
+		ops.get(customerAnn+"&policy=exports").want(200,
+			"Limit from plan pro", "Billing period 1 Jan 2000", "Runs out in 3", "Change them under api", "!Change plan", "!Change period")
+		b.api(1, "/v1/keys/block", `{"policy": "api", "key": "ann", "note": "fraud"}`)
+		ops.get(customerAnn+"&policy=exports").want(200, "exports Key blocked pro", "Blocked because fraud", "lift the block there")
+	})
+}

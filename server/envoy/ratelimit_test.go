@@ -442,7 +442,7 @@ func TestRulesWithPlans(t *testing.T) {
 		startNode(t, fakecluster.FromFile(t, `version: 2
 policies:
   api: {strategy: fixedWindow, limit: 2, period: 1m, plans: {pro: {limit: 5}, staff: {unlimited: true}}, patterns: {"t:*": {limit: 1}}}
-  smooth: {strategy: gcra, limit: 60, period: 1m, burst: 2, plans: {pro: {limit: 120, burst: 4}}}
+  smooth: {strategy: gcra, limit: 60, period: 1m, burst: 2, plansFrom: smooth, plans: {pro: {limit: 120, burst: 4}}}
 domains:
   d:
     user: {policy: api}

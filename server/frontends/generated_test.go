@@ -49,6 +49,8 @@ func runScenario(t *testing.T, seed uint64) {
 	for i := range uint64(homePoliciesPerScenario) {
 		g.homePolicies = append(g.homePolicies, drawHomePolicy(rnd, fmt.Sprint("h", i), homeKinds[(seed+3*i)%uint64(len(homeKinds))]))
 	}
+	g.scope.policies[policiesPerScenario-1].takePlansFrom(g.scope.policies[0])
+	g.homePolicies[homePoliciesPerScenario-1].takePlansFrom(g.homePolicies[0])
 	g.world = newWorld(t, slices.Concat(g.scope.policies, g.homePolicies), seed%2 == 0)
 	const startAfter = 5 * time.Second // The first elections take a random time.
 	g.sleep(time.Until(time.Now().Truncate(startAfter).Add(startAfter)))
@@ -170,6 +172,9 @@ func (g *generator) drawRequest() request {
 		if q.mode == eachOf && len(q.parts) > 0 {
 			p = q.parts[0]
 			p.key = pick(g.rnd, g.scope.keys...)
+		}
+		if len(q.parts) > 0 && p.sharesPlanOf(q.parts[0].subject) { // The HTTP API cannot say that such a part has no plan.
+			p.plan = cmp.Or(p.plan, q.parts[0].plan)
 		}
 		for _, earlier := range q.parts {
 			if earlier.keyID == p.keyID {
@@ -395,6 +400,9 @@ func (g *generator) drawChange() keyChange {
 		return x
 	}
 	x.plan = ""
+	if x.record.plan != "" || x.action != setAction && oneIn(g.rnd, 2) {
+		x.policy = x.policy.planSource()
+	}
 	if x.record.plan != "" && x.policy.limits[len(x.policy.limits)-1].billingPeriods {
 		x.period = g.drawPeriod(x.policy)
 		return x

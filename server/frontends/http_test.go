@@ -110,6 +110,9 @@ func (c httpClient) charge(ctx context.Context, q request, idempotencyKey string
 	path, body := "/v1/check", partJSON(q.parts[0], q.mode)
 	var also []object
 	for _, p := range q.parts[1:] {
+		if first := q.parts[0]; p.plan == first.plan && p.sharesPlanOf(first.subject) {
+			p.plan = ""
+		}
 		also = append(also, partJSON(p, q.mode))
 	}
 	if also != nil {

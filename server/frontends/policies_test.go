@@ -1,6 +1,7 @@
 package frontends
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -29,6 +30,9 @@ type policySpec struct {
 	overdraft bool
 	// then is nil, or the balance that pays for what the policy's own limit does not cover.
 	then *policySpec
+	// plansFrom is nil, or another policy that stores the plans. That policy has this one among its dependents.
+	plansFrom  *policySpec
+	dependents []*policySpec
 	// fallback is nil, or the local policy by which the reference decides while the root is cut off. That policy has isFallback set.
 	fallback   *policySpec
 	isFallback bool
@@ -127,6 +131,14 @@ func (p *policySpec) plans() []string {
 	}
 	return []string{proPlan}
 }
+
+// takePlansFrom makes p a dependent policy. It must then have the plans of source.
+func (p *policySpec) takePlansFrom(source *policySpec) {
+	p.plansFrom, p.neverLeased, source.dependents = source, source.neverLeased, append(source.dependents, p)
+}
+
+// planSource returns the policy that stores the plans of p.
+func (p *policySpec) planSource() *policySpec { return cmp.Or(p.plansFrom, p) }
 
 // windowAt returns the end of the fixed window that contains now. Both are in Unix ms. ok is false if the
 // limit has no fixed windows.
@@ -332,6 +344,7 @@ func policyFile(policies []*policySpec, local bool) string {
 		}
 		pattern := describeSize(p, func(l *limitSpec) int64 { return l.patternLimit })
 		if !p.isBalance() {
+			keys = append(keys, "plansFrom: "+p.planSource().name)
 			keys = append(keys, fmt.Sprintf("\n    plans: {%s}, patterns: {%q: %s}", plans, vipPrefix+"*", pattern))
 		}
 		if p.then != nil {

@@ -240,7 +240,9 @@ func (c keyChange) String() string {
 func (r *reference) change(c keyChange) (amount, toBalance int64) {
 	k := r.key(c.keyID)
 	if c.period != (span{}) {
-		r.setPeriod(c.keyID, c.period)
+		for _, p := range append([]*policySpec{c.policy}, c.policy.dependents...) {
+			r.setPeriod(keyID{p, c.key}, c.period)
+		}
 	}
 	switch c.action {
 	case setAction, unsetAction, blockAction, unblockAction:
@@ -289,8 +291,13 @@ func (k *keyState) acceptsEvent(part string, c keyChange) bool {
 func (r *reference) changeRecord(id keyID, c keyChange) {
 	k := r.key(id)
 	to, isUnset := k.record, c.action == unsetAction
-	if (isUnset || c.record.plan != "") && k.acceptsEvent("plan", c) {
+	if (isUnset || c.record.plan != "") && id.policy.plansFrom == nil && k.acceptsEvent("plan", c) {
 		to.plan = c.record.plan
+		for _, p := range id.policy.dependents { // The reference copies the plan, which the cluster does not.
+			copied := r.key(keyID{p, id.key}).record
+			copied.plan = to.plan
+			r.setRecord(keyID{p, id.key}, copied)
+		}
 	}
 	for i := range id.policy.limits {
 		limit := &to.limit
@@ -420,7 +427,7 @@ func (r *reference) isListed(id keyID, which selection) bool {
 		return slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool { return s.Previous != periodUsage{} })
 	}
 	hasPeriod := slices.ContainsFunc(r.key(id).counts, func(c *count) bool { return c.period != span{} })
-	hasRecord := r.key(id).record != record{} || hasPeriod
+	hasRecord := r.key(id).record != record{} || hasPeriod || r.sharedBlockOf(id) != 0
 	isInUse := slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool {
 		return s.Used+s.Drawn+s.Reserved+s.ToppedUp+s.Forgiven > 0
 	})

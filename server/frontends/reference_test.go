@@ -78,6 +78,11 @@ func (s subject) String() string {
 	return strings.TrimSuffix(s.policy.name+"/"+s.key+"+"+s.plan, "+")
 }
 
+// sharesPlanOf reports whether the plan of first, the first part of a request, is the default for s in the HTTP API.
+func (s subject) sharesPlanOf(first subject) bool {
+	return s.key == first.key && s.policy.planSource() == first.policy.planSource()
+}
+
 // A part is the cost of a request for one key.
 type part struct {
 	subject
@@ -262,10 +267,15 @@ func (r *reference) exceptionOf(id keyID, l *limitSpec) int64 {
 // blockedUntil returns the end of a key's block, or 0 if the key is not blocked.
 func (r *reference) blockedUntil(id keyID) int64 {
 	k := r.key(id)
-	if end := max(k.record.blockedUntil, k.penaltyEnd); end > r.now(id.policy) {
+	if end := max(k.record.blockedUntil, r.sharedBlockOf(id), k.penaltyEnd); end > r.now(id.policy) {
 		return end
 	}
 	return 0
+}
+
+// sharedBlockOf returns the end of the block in a key's record under the policy that stores its plan, or 0.
+func (r *reference) sharedBlockOf(id keyID) int64 {
+	return r.key(keyID{id.policy.planSource(), id.key}).record.blockedUntil
 }
 
 // A trial is the state of the parts of a request that have the same key, while the request is decided.

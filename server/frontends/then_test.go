@@ -46,14 +46,18 @@ func drawPaidPlans(rnd *rand.Rand) []*policySpec {
 	balance := &policySpec{name: "credits", limits: []*limitSpec{{kind: prepaidBalance}}, cacheDenials: oneIn(rnd, 2)}
 	first, second := drawPolicy(rnd, "tokens", monthlyQuota), drawPolicy(rnd, "images", pick(rnd, dailyQuota, lifetimeAllowance))
 	first.shadow, first.cacheDenials, first.then, second.then = false, true, balance, balance
+	if oneIn(rnd, 2) {
+		second.takePlansFrom(first)
+	}
 	return []*policySpec{balance, first, second}
 }
 
-// drawSubscriptions returns a monthly quota with billing periods, and a rate that has such a quota as a further window.
+// drawSubscriptions returns a monthly quota with billing periods, and a dependent rate that has such a quota as a further window.
 func drawSubscriptions(rnd *rand.Rand) []*policySpec {
 	quota, rate := drawPolicy(rnd, "quota", monthlyQuota), drawPolicy(rnd, "rate", gcra)
 	quota.limits, rate.limits = quota.limits[:1], append(rate.limits[:1], drawLimit(rnd, monthlyQuota))
 	quota.shadow, rate.limits[1].window = false, "w1"
+	rate.takePlansFrom(quota)
 	return []*policySpec{quota.withBillingPeriods(), rate.withBillingPeriods()}
 }
 

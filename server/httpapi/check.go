@@ -37,19 +37,36 @@ type Stack struct {
 }
 
 // toRequest returns the request for a check of the stack.
-func (s *Stack) toRequest(waiting Waiting) decide.Request {
+func (s *Stack) toRequest(ctx context.Context, waiting Waiting) decide.Request {
 	parts := make([]fsm.Part, 1+len(s.Also))
 	for i := range parts {
 		p := s.partAt(i)
 		parts[i] = p.toPart(p.Cost)
 		parts[i].Alternative = s.AnyOf && len(parts) > 1
 	}
+	sharePlan(ctx, parts)
 	r := newCheck(parts, waiting)
 	r.Undoable = s.Undoable
 	if s.Strict {
 		r.Credits = decide.NoCredits
 	}
 	return r
+}
+
+// sharePlan gives the plan of the first part to each further part that names none, has the same key, and whose policy has plans from the
+// same source. A concurrency limit takes no plan from a request.
+func sharePlan(ctx context.Context, parts []fsm.Part) {
+	first := &parts[0]
+	if first.Requested.Plan == "" || len(parts) == 1 {
+		return
+	}
+	policies := configIn(ctx).Backend.Catalog()
+	source := policies.SourceOfRequestedPlans(first.Policy)
+	for i := 1; i < len(parts) && source != ""; i++ {
+		if p := &parts[i]; p.Requested.Plan == "" && p.Key == first.Key && policies.SourceOfRequestedPlans(p.Policy) == source {
+			p.Requested.Plan = first.Requested.Plan
+		}
+	}
 }
 
 func (s *Stack) partAt(i int) *Part {
@@ -68,8 +85,8 @@ type CheckRequest struct {
 }
 
 // toIdentifiedRequest returns the request for the check, with its ID.
-func (b *CheckRequest) toIdentifiedRequest() *decide.Request {
-	r := b.toRequest(b.Waiting)
+func (b *CheckRequest) toIdentifiedRequest(ctx context.Context) *decide.Request {
+	r := b.toRequest(ctx, b.Waiting)
 	if b.RequestID != "" {
 		r.SetRequestID(b.RequestID, b.FirstAttempt)
 	}
@@ -126,7 +143,7 @@ func (s *Server) addChecks(api *router) {
 
 func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*admissionResponse[jsonv1.CheckResponse], error) {
 	b := &in.body
-	res, v, err := check(ctx, b.toIdentifiedRequest())
+	res, v, err := check(ctx, b.toIdentifiedRequest(ctx))
 	if err != nil {
 		return nil, err
 	}

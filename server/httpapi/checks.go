@@ -144,7 +144,7 @@ func (o *checksOutput) convertBatch(in *checksInput, decoder *bodyDecoder) error
 		check, x := &checks[i], &o.batch.Items[i]
 		check.problem = decoder.decode([]byte(text.Raw), reflect.ValueOf(&check.BatchedCheck).Elem())
 		if check.problem == nil {
-			x.Request = check.toRequest(Waiting{WaitMs: check.WaitMs})
+			x.Request = check.toRequest(o.ctx, Waiting{WaitMs: check.WaitMs})
 		} else {
 			x.Err = errInvalidCheck
 		}

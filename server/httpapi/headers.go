@@ -32,7 +32,7 @@ func (s *Server) limitHeaders(policy string, decision strategy.Decision) []heade
 		resetAt = time.UnixMilli(d.ResetAtMs)
 	}
 	isOverLimit := !d.Allowed && strategy.PropertiesOf(decision.Reason).LimitReached
-	window := s.cfg.Backend.TraitsOf(policy).DescribedWindowMs(isOverLimit, d.Fallback, d.Window)
+	window := s.cfg.Backend.Catalog().TraitsOf(policy).DescribedWindowMs(isOverLimit, d.Fallback, d.Window)
 	return headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,
 		Window: duration(window), WindowName: d.Window, Fallback: d.Fallback,

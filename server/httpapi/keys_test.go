@@ -175,7 +175,7 @@ func TestRefundOfFailedRequest(t *testing.T) {
 			"strategy: slidingWindow, period: 1h", "strategy: slidingWindowLog, period: 1h",
 		} {
 			name := fmt.Sprint("p", i)
-			c.post("/v1/policies", fmt.Sprintf("version: 2\npolicies: {%s: {%s}}", name, sizes+definition)).want(200)
+			c.post("/v1/policies", fmt.Sprintf("version: 2\npolicies: {%s: {plansFrom: %[1]s, %s}}", name, sizes+definition)).want(200)
 			time.Sleep(time.Second)
 			// The node leases credits for a key with many requests, and decides the last checks from that lease.
 			for key, requests := range map[string]int{"quiet": 1, "busy": 30} {
@@ -191,6 +191,19 @@ func TestRefundOfFailedRequest(t *testing.T) {
 			}
 		}
 	}, testcluster.WithNodes(3))
+}
+
+func TestPlanOfARequestIsTheDefaultOfItsDependentParts(t *testing.T) {
+	run(t, func(c client) {
+		c.post("/v1/policies", `version: 2
+policies:
+  searches: {limit: 1, period: 1h, plans: {gold: {limit: 100}}}
+  downloads: {limit: 1, period: 1h, plansFrom: searches, plans: {gold: {limit: 50}}}
+  builds: {concurrency: {limit: 1, perKey: true}, plansFrom: searches, plans: {gold: {limit: 5}}}`).want(200)
+		const also = `{"policy": "downloads", "key": "ann"}, {"policy": "downloads", "key": "bob"}, {"policy": "builds", "key": "ann"}`
+		c.post("/v1/reservations", `{"policy": "searches", "key": "ann", "plan": "gold", "cost": 1, "also": [`+also+`]}`).
+			want(200, "parts.0.limit=100", "parts.1.limit=50", "parts.2.limit=1", "parts.3.limit=1")
+	})
 }
 
 func TestKeyWithUnreachableHome(t *testing.T) {

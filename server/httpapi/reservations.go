@@ -119,7 +119,7 @@ func (b *ReserveRequest) listParts() []ReservedPart {
 }
 
 // toRequest returns the request for the reservation, with its ID.
-func (b *ReserveRequest) toRequest() (*decide.Request, error) {
+func (b *ReserveRequest) toRequest(ctx context.Context) (*decide.Request, error) {
 	if b.AnyOf {
 		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
 	}
@@ -131,6 +131,7 @@ func (b *ReserveRequest) toRequest() (*decide.Request, error) {
 			return part
 		}),
 	}}
+	sharePlan(ctx, r.Parts)
 	if b.RequestID != "" {
 		r.SetRequestID(b.RequestID, false)
 	}
@@ -138,7 +139,7 @@ func (b *ReserveRequest) toRequest() (*decide.Request, error) {
 }
 
 func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*admissionResponse[jsonv1.ReserveResponse], error) {
-	r, err := in.body.toRequest()
+	r, err := in.body.toRequest(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -18,11 +18,11 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/batch"
+	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/console"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/guard"
@@ -44,7 +44,7 @@ const (
 type Backend interface {
 	Decide(context.Context, *decide.Request) (decide.Result, error)
 	Undo(context.Context, *decide.Request) (decide.Result, error)
-	TraitsOf(policy string) *tkcoordv1.PolicyTraits
+	Catalog() *catalog.Catalog
 	NodeState() string
 }
 

@@ -30,7 +30,7 @@ func (s *Server) addUndoOfChecks(api *router) {
 }
 
 func undoCheck(ctx context.Context, in *request[CheckRequest]) (*response[Undone], error) {
-	return undo(ctx, in.body.toIdentifiedRequest())
+	return undo(ctx, in.body.toIdentifiedRequest(ctx))
 }
 
 func undoBatchedCheck(ctx context.Context, in *request[ChecksRequest]) (*response[Undone], error) {
@@ -46,13 +46,13 @@ func undoBatchedCheck(ctx context.Context, in *request[ChecksRequest]) (*respons
 	if err != nil {
 		return nil, err
 	}
-	r := b.Checks[0].toRequest(Waiting{})
+	r := b.Checks[0].toRequest(ctx, Waiting{})
 	r.Once = decide.Once{Batch: header, Position: position}
 	return undo(ctx, &r)
 }
 
 func undoReservation(ctx context.Context, in *request[ReserveRequest]) (*response[Undone], error) {
-	r, err := in.body.toRequest()
+	r, err := in.body.toRequest(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -37,14 +37,37 @@ const deadNodeTimeout = 50 * time.Millisecond
 // the parent's response.
 func (r *Router) awaitKeyChange(ctx context.Context, c *Call) {
 	if inherited, _ := r.policiesByOwner(c); inherited != "" {
-		change := transport.KeyChange{Policy: inherited, AllKeys: true}
-		if req, ok := c.Request.Value().(interface{ GetKey() string }); ok {
-			change.Key, change.AllKeys = req.GetKey(), false
-		}
-		r.node.Replica().KeyChanges().Add([]transport.KeyChange{change})
+		r.node.Replica().KeyChanges().Add(r.keyChangesOf(c, inherited))
 		return
 	}
 	r.awaitAppliedEverywhere(ctx, c.index)
+}
+
+// keyChangesOf returns what the call c has changed at the parent. inherited is the name of a policy that c names.
+func (r *Router) keyChangesOf(c *Call, inherited string) (changes []transport.KeyChange) {
+	switch req := c.Request.Value().(type) {
+	case *tkcoordv1.SetKeysRequest:
+		for _, key := range r.withDependents(ChangedKeys(req)) {
+			changes = append(changes, transport.KeyChange{Policy: key.GetPolicy(), Key: escrow.StoredKey(key.GetKey(), key.GetShortened())})
+		}
+		return changes
+	case interface{ GetKey() string }:
+		return []transport.KeyChange{{Policy: inherited, Key: req.GetKey()}}
+	}
+	return []transport.KeyChange{{Policy: inherited, AllKeys: true}}
+}
+
+// withDependents returns the keys, followed by the same keys under the policies that take their plans from the keys' policies.
+func (r *Router) withDependents(keys []KeyRequest) []KeyRequest {
+	all := slices.Clone(keys)
+	r.node.Replica().Query(func(m *fsm.Machine) {
+		for _, key := range keys {
+			for _, name := range m.Keys().Dependents(key.GetPolicy()) {
+				all = append(all, &tkcoordv1.GetKeyRequest{Policy: name, Key: key.GetKey(), Shortened: key.GetShortened()})
+			}
+		}
+	})
+	return all
 }
 
 // awaitAppliedEverywhere returns when every node has applied the entry with the given index, and at the latest after decide.MaxDenialAge.
@@ -85,7 +108,7 @@ func (r *Router) awaitAppliedAt(ctx context.Context, m *transport.MemberStatus, 
 }
 
 func awaitHomesOfRecords(ctx context.Context, r *Router, c *MessageCall[*tkcoordv1.SetKeysRequest, *tkcoordv1.SetKeysResponse]) {
-	c.Out.Status, c.Out.PendingHomes = r.awaitReturns(ctx, &c.Call, ChangedKeys(c.In), c.Out.Status)
+	c.Out.Status, c.Out.PendingHomes = r.awaitReturns(ctx, &c.Call, r.withDependents(ChangedKeys(c.In)), c.Out.Status)
 }
 
 func awaitHomeOfTopUp(ctx context.Context, r *Router, c *MessageCall[*tkcoordv1.TopUpKeyRequest, *tkcoordv1.TopUpKeyResponse]) {
@@ -100,7 +123,8 @@ func (r *Router) awaitReturns(
 ) (_ *tkcoordv1.KeyStatus, pending []string) {
 	replica, hasRegions := r.node.Replica(), false
 	replica.Query(func(m *fsm.Machine) { hasRegions = len(m.Regions()) > 0 })
-	isKnownToHome := status != nil && !status.Home.GetLacksChange()
+	describesAll := status != nil && len(keys) == 1
+	isKnownToHome := describesAll && !status.Home.GetLacksChange()
 	if !hasRegions || isKnownToHome {
 		return status, nil
 	}
@@ -108,7 +132,7 @@ func (r *Router) awaitReturns(
 	ctx, cancel := context.WithDeadline(ctx, c.parkDeadline(ctx))
 	defer cancel()
 	isApplied := replica.AwaitApplied(ctx, c.index) == nil
-	if !isApplied && status != nil {
+	if !isApplied && describesAll {
 		return status, []string{status.Home.Region}
 	}
 	for _, key := range keys {
@@ -121,7 +145,7 @@ func (r *Router) awaitReturns(
 			pending = append(pending, home.Region)
 		}
 	}
-	if status != nil {
+	if status != nil && isApplied {
 		status = r.statusAfterChange(keys[0])
 	}
 	slices.Sort(pending)

@@ -146,7 +146,27 @@ func setKeysResponse(r *Router, req *tkcoordv1.SetKeysRequest, a *transport.Appl
 	if len(req.Changes) == 1 {
 		res.Status = r.statusAfterChange(ChangedKeys(req)[0])
 	}
+	res.Warnings = r.warnOfSharedRecords(req)
 	return res, nil
+}
+
+// MaxWarnings bounds the warnings of one kind in a response.
+const MaxWarnings = 10
+
+// warnOfSharedRecords returns a warning for each change of an applied request that a shared record has left without its effect.
+func (r *Router) warnOfSharedRecords(req *tkcoordv1.SetKeysRequest) (warnings []string) {
+	cmd, err := wire.SetKeysCommand(req)
+	if err != nil { // The request has been converted before.
+		return nil
+	}
+	r.node.Replica().Query(func(m *fsm.Machine) {
+		for i := 0; i < len(cmd.Changes) && len(warnings) < MaxWarnings; i++ {
+			if text := m.Keys().ExplainUnchanged(cmd.PolicyOf(i), &cmd.Changes[i]); text != "" {
+				warnings = append(warnings, text)
+			}
+		}
+	})
+	return warnings
 }
 
 // ChangedKeys returns the key of each change in req.

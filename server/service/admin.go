@@ -242,7 +242,7 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 	if err != nil {
 		return nil, err
 	}
-	cmd.IsConfined = incoming.CallerOf(ctx).Role == access.Gateway
+	cmd.IsConfined = isConfined(ctx)
 	// The state machine knows that the cluster is a region only after the parent has accepted it. Until
 	// then, the node that receives the request and the leader each check it against their own --parent flag.
 	usesParent := a.node.UsesParent()

@@ -130,9 +130,6 @@ func changeKeys[Q, R proto.Message](ctx context.Context, k *Keys, op *route.Oper
 	return res, nil
 }
 
-// maxWarnings bounds the warnings of one response.
-const maxWarnings = 10
-
 // addWarnings sets the warnings in res, which is the response to req, a change to keys.
 func addWarnings(req, res proto.Message) {
 	var keys []route.KeyRequest
@@ -145,13 +142,15 @@ func addWarnings(req, res proto.Message) {
 	var warnings []string
 	for _, key := range keys {
 		text := wire.WarnOfAddressKey(key.GetKey())
-		if isNew := text != "" && !slices.Contains(warnings, text); isNew && len(warnings) < maxWarnings {
+		if isNew := text != "" && !slices.Contains(warnings, text); isNew && len(warnings) < route.MaxWarnings {
 			warnings = append(warnings, text)
 		}
 	}
 	switch res := res.(type) {
 	case *tkcoordv1.SetKeysResponse:
-		res.Warnings = warnings
+		// The leader has added warnings of its own, and the parent of a region also these.
+		fromLeader := slices.DeleteFunc(res.Warnings, func(text string) bool { return slices.Contains(warnings, text) })
+		res.Warnings = append(warnings, fromLeader...)
 	case *tkcoordv1.TopUpKeyResponse:
 		res.Warnings = warnings
 	case *tkcoordv1.RevokeTopUpResponse:

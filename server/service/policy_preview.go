@@ -22,14 +22,23 @@ func (a *Admin) PreviewPolicies(ctx context.Context, req *tkcoordv1.PreviewPolic
 	if incoming.CallerOf(ctx).Role == access.Operator || a.isAuthDisabled {
 		lane = a.scans.changes
 	}
-	return scanAtLeader(ctx, a, lane, req, tkcoordv1.AdminClient.PreviewPolicies, a.previewPolicies)
+	preview := func(view *fsm.View, req *tkcoordv1.PreviewPoliciesRequest) (*tkcoordv1.PreviewPoliciesResponse, error) {
+		return a.previewPolicies(view, req, isConfined(ctx))
+	}
+	return scanAtLeader(ctx, a, lane, req, tkcoordv1.AdminClient.PreviewPolicies, preview)
 }
 
-func (a *Admin) previewPolicies(view *fsm.View, req *tkcoordv1.PreviewPoliciesRequest) (*tkcoordv1.PreviewPoliciesResponse, error) {
+// isConfined returns fsm.Policies.IsConfined for the caller of ctx.
+func isConfined(ctx context.Context) bool { return incoming.CallerOf(ctx).Role == access.Gateway }
+
+func (a *Admin) previewPolicies(
+	view *fsm.View, req *tkcoordv1.PreviewPoliciesRequest, isConfined bool,
+) (*tkcoordv1.PreviewPoliciesResponse, error) {
 	cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete, Local: req.Local})
 	if err != nil {
 		return nil, err
 	}
+	cmd.IsConfined = isConfined
 	if err := cmd.Validate(); err != nil {
 		return nil, err
 	}

@@ -159,8 +159,8 @@ func (s *Services) Decider() *decide.Decider { return s.decider }
 // Auditor returns the writer of the node's audit records.
 func (s *Services) Auditor() *Auditor { return s.audit }
 
-// TraitsOf describes the named policy. It returns nil if there is none. The caller must not modify the result.
-func (s *Services) TraitsOf(policy string) *tkcoordv1.PolicyTraits { return s.catalog.TraitsOf(policy) }
+// Catalog returns the node's view of the policies.
+func (s *Services) Catalog() *catalog.Catalog { return s.catalog }
 
 // SessionEpoch returns fsm.Machine.SessionEpoch for a caller, from this node's replica.
 func (s *Services) SessionEpoch(c *incoming.Caller) (epoch [2]uint64) {

@@ -777,6 +777,8 @@ export interface components {
             pausedUntilMs?: number;
             /** @description The plan that sets the limit. */
             plan?: string;
+            /** @description The policy that stores the key's plan and period, if that is another one. */
+            plansFrom?: string;
             /**
              * @description The name of the policy.
              * @example api
@@ -815,6 +817,8 @@ export interface components {
              * @description How long a denied request must wait. It is 0 if waiting does not help.
              */
             retryAfterMs: number;
+            /** @description The key's plan, period and block under plans_from, which apply here. */
+            sharedRecord?: components["schemas"]["KeyRecord"];
             /** @description True if key is the shortened form of a long key. */
             shortened?: boolean;
             /**

@@ -18,6 +18,7 @@ policies:
         strategy: slidingWindow
         limit: 100
         period: 1h
+    plansFrom: search
     plans:
       free: {}
       staff: { unlimited: true }
@@ -36,6 +37,7 @@ policies:
     period: 1m
     overdraft: true
     windows: { day: { limit: 50000, period: 1d } }
+    plansFrom: tokens
     plans: { pro: { limit: 2000, windows: { day: { limit: 90000 } } } }
   tenants:
     limit: 1000
@@ -44,6 +46,7 @@ policies:
     plans: { gold: { weight: 2.5 } }
   jobs:
     concurrency: { limit: 2, perKey: true }
+    plansFrom: tokens
     plans: { pro: { limit: 8 } }
   global:
     limit: 1000
@@ -51,9 +54,11 @@ policies:
     leasing: {}
     failOpen: false
     fleetLeases: true
+    plansFrom: global
     plans: { pro: { limit: 2000 } }
   tiered:
     limit: 1000
     period: 1m
     leasing: { batch: 10 }
+    plansFrom: tiered
     plans: { pro: { limit: 2000 } }

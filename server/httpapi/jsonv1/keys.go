@@ -46,6 +46,8 @@ type KeyStatus struct {
 	Subject
 	Shortened      bool        `json:"shortened,omitempty" doc:"True if key is the shortened form of a long key."`
 	Record         *KeyRecord  `json:"record,omitempty" doc:"Absent if the key has no record."`
+	PlansFrom      string      `json:"plans_from,omitempty" doc:"The policy that stores the key's plan and period, if that is another one."`
+	SharedRecord   *KeyRecord  `json:"shared_record,omitempty" doc:"The key's plan, period and block under plans_from, which apply here."`
 	Limit          int64       `json:"limit" doc:"The limit in force, without top-ups. It is 0 if unlimited is true."`
 	Unlimited      bool        `json:"unlimited" doc:"True if the key is never denied for its usage."`
 	Burst          int64       `json:"burst,omitempty" doc:"The burst in force, if the strategy has one."`
@@ -166,7 +168,7 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
 		OmittedHolders: s.OmittedHolders, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
 		Waiting: s.Waiting, InFlight: s.InFlight, Unenforced: s.Unenforced, Window: s.Window, Known: s.Known,
-		PausedUntilMs: s.PausedUntilMs,
+		PausedUntilMs: s.PausedUntilMs, PlansFrom: s.PlansFrom,
 	}
 	for _, w := range s.Windows {
 		out.Windows = append(out.Windows, KeyStatusOf(w))
@@ -181,6 +183,9 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 	}
 	if s.Record != nil {
 		out.Record = new(KeyRecordOf(s.Record))
+	}
+	if s.SharedRecord != nil {
+		out.SharedRecord = new(KeyRecordOf(s.SharedRecord))
 	}
 	return out
 }

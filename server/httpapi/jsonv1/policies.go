@@ -86,7 +86,7 @@ type UsageEffect struct {
 	NeedsConsent       bool   `json:"needs_forget_usage" doc:"True if the change needs the policy's name in forget_usage."`
 	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when a deleted policy keeps its key records, in Unix ms."`
 	RestoredKeyRecords int64  `json:"restored_key_records,omitempty" doc:"The number of key records that apply again."`
-	PlanRecords        int64  `json:"plan_records,omitempty" doc:"The number of key records that name a plan which is removed."`
+	PlanRecords        int64  `json:"plan_records,omitempty" doc:"The number of keys that get another plan or billing period."`
 	DeniedKeys         int64  `json:"denied_keys,omitempty" doc:"The number of keys that have room now, and would be denied at once."`
 }
 

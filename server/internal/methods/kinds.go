@@ -95,12 +95,12 @@ type policyChange interface {
 	GetDelete() []string
 }
 
-// appendAffectedNames appends the names of policies, and the names of all counts that requests
-// under them can charge. A caller could otherwise reach another policy's count through a policy of
-// its own. Windows and fallbacks are valid only without such references.
+// appendAffectedNames appends the names of policies, of all counts that requests under them can charge,
+// and of the sources of their plans. A caller could otherwise reach another policy's counts or records
+// through a policy of its own. Windows and fallbacks are valid only without such references.
 func appendAffectedNames(names []string, policies ...*tkcoordv1.Policy) []string {
 	for _, p := range policies {
-		references := []string{p.GetCounter(), p.GetThen()}
+		references := []string{p.GetCounter(), p.GetThen(), p.GetPlansFrom()}
 		for _, r := range p.GetRules() {
 			references = append(references, r.GetPolicy())
 		}

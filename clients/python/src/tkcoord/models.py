@@ -354,6 +354,8 @@ class KeyStatus:
     """When the key's pause ends, if it is paused."""
     plan: str | None = None
     """The plan that sets the limit."""
+    plans_from: str | None = None
+    """The policy that stores the key's plan and period, if that is another one."""
     prepaid: bool = False
     """True if the policy is a prepaid balance."""
     previous: PreviousPeriod | None = None
@@ -364,6 +366,8 @@ class KeyStatus:
     """The assumed units that an operator has released. They no longer count."""
     reserved: int | None = None
     """The units that open reservations hold. They are neither used nor remaining."""
+    shared_record: KeyRecord | None = None
+    """The key's plan, period and block under plans_from, which apply here."""
     shortened: bool = False
     """True if key is the shortened form of a long key."""
     then: str | None = None

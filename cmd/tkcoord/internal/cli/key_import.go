@@ -346,7 +346,7 @@ func (s *keySession) export(w io.Writer, prefix string) (records int64, err erro
 	req := &tkcoordv1.ListKeysRequest{Policy: s.policy, Prefix: prefix, OmitUsage: true}
 	_, err = s.eachPage(req, 0, func(page []*tkcoordv1.KeyStatus) error {
 		for _, k := range page {
-			if k.Record == nil { // It has only exceptions for windows that the policy no longer has.
+			if k.Record == nil { // It has only a shared record, or exceptions for windows that the policy no longer has.
 				continue
 			}
 			if err := encoder.Encode(newKeyLine(k.Key, jsonv1.KeyRecordOf(k.Record))); err != nil {

@@ -150,7 +150,8 @@ func (r *keyText) addCurrentRow(t *table) {
 	if r.Plan != "" {
 		from = "plan " + r.Plan
 	}
-	t.row(r.Key, r.limitText(), from, r.usedText(), r.remainingText(), r.verdict(), valueOf(cmp.Or(record.BlockNote, record.Note)))
+	note := cmp.Or(record.BlockNote, valueOf(r.SharedRecord).BlockNote, record.Note)
+	t.row(r.Key, r.limitText(), from, r.usedText(), r.remainingText(), r.verdict(), valueOf(note))
 }
 
 // addPreviousRows adds a row to a list for each ended period of the key.

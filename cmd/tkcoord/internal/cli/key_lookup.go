@@ -37,7 +37,7 @@ func (s *keySession) showLookup(key string, report jsonv1.KeyLookup) error {
 		if r.Known {
 			known, isKnown = "yes", true
 		}
-		t.row(r.Policy, known, cmp.Or(valueOf(valueOf(r.Record).Plan), "-"), r.limitText(), r.usedText(), r.remainingText(), r.verdict())
+		t.row(r.Policy, known, cmp.Or(valueOf(r.planRecord().Plan), "-"), r.limitText(), r.usedText(), r.remainingText(), r.verdict())
 		for j := range r.Windows {
 			w := (*keyText)(&r.Windows[j])
 			t.row("  window "+w.Window, "", "", w.limitText(), w.countedText(), w.remainingText(), w.verdict())

@@ -98,6 +98,8 @@ func (r *keyText) sourceText() string {
 	switch {
 	case r.Plan != "" && r.Source == "request":
 		return "the plan " + r.Plan + " in the request"
+	case r.Plan != "" && r.PlansFrom != "":
+		return "the plan " + r.Plan + " in the key's record under " + r.PlansFrom
 	case r.Plan != "":
 		return "the plan " + r.Plan + " in the key's record"
 	case r.Source == "pattern":
@@ -162,14 +164,15 @@ func (r *keyText) write(w io.Writer) error {
 		t.row(p.label, fmt.Sprintf("%s, from %s to %s", text, formatSeconds(p.StartMs), formatSeconds(p.EndMs)))
 	}
 	optional("paused", "until "+formatSeconds(r.PausedUntilMs), r.PausedUntilMs != 0)
-	record := cmp.Or(r.Record, &jsonv1.KeyRecord{})
+	record, shared, terms := valueOf(r.Record), valueOf(r.SharedRecord), r.planRecord()
 	optional("blocked", "until "+formatSeconds(r.BlockedUntilMs)+", for exceeding the limit",
-		r.BlockedUntilMs > r.PausedUntilMs && record.Blocked == nil)
-	optional("blocked", "until "+cmp.Or(formatMillis(valueOf(record.BlockedUntilMs)), "it is unblocked"), record.Blocked != nil)
-	optional("because", valueOf(record.BlockNote), record.BlockNote != nil)
-	r.addPlanAndExceptions(&t, record)
-	optional("period", "from "+formatSeconds(valueOf(record.PeriodStartMs))+" to "+formatSeconds(valueOf(record.PeriodEndMs)),
-		record.PeriodStartMs != nil || record.PeriodEndMs != nil)
+		r.BlockedUntilMs > r.PausedUntilMs && record.Blocked == nil && shared.Blocked == nil)
+	addBlock(&t, &record, "")
+	addBlock(&t, &shared, " under "+r.PlansFrom)
+	optional("plans from", r.PlansFrom, r.PlansFrom != "")
+	r.addPlanAndExceptions(&t, &record)
+	optional("period", "from "+formatSeconds(valueOf(terms.PeriodStartMs))+" to "+formatSeconds(valueOf(terms.PeriodEndMs)),
+		terms.PeriodStartMs != nil || terms.PeriodEndMs != nil)
 	for _, x := range wire.RecordTexts(record.ToChange().Record) {
 		t.row(x.Label, x.Text)
 	}
@@ -187,6 +190,24 @@ func (r *keyText) write(w io.Writer) error {
 		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
+}
+
+// planRecord returns the record that has the key's plan and billing period, which may be zero.
+func (r *keyText) planRecord() jsonv1.KeyRecord {
+	if r.PlansFrom != "" {
+		return valueOf(r.SharedRecord)
+	}
+	return valueOf(r.Record)
+}
+
+// addBlock adds the block of a record to t, if it has one. place follows the end of the block.
+func addBlock(t *table, record *jsonv1.KeyRecord, place string) {
+	if record.Blocked != nil {
+		t.row("blocked", "until "+cmp.Or(formatMillis(valueOf(record.BlockedUntilMs)), "it is unblocked")+place)
+	}
+	if record.BlockNote != nil {
+		t.row("because", *record.BlockNote)
+	}
 }
 
 // commandsText returns the sentences that follow the explanation of a denial and name the commands for its advice, or "".
@@ -234,14 +255,15 @@ func (r *keyText) addPlanAndExceptions(t *table, record *jsonv1.KeyRecord) {
 		}
 		return ", until " + formatMillis(ms)
 	}
-	if plan := valueOf(record.Plan); plan != "" && (plan != r.Plan || record.PlanExpiresAtMs != nil) {
-		t.row("plan", plan+until(valueOf(record.PlanExpiresAtMs)))
+	terms := r.planRecord()
+	if plan := valueOf(terms.Plan); plan != "" && (plan != r.Plan || terms.PlanExpiresAtMs != nil) {
+		t.row("plan", plan+until(valueOf(terms.PlanExpiresAtMs)))
 	}
 	size := policy.Size{
 		Limit: valueOf(record.Limit), Burst: valueOf(record.Burst), Unlimited: valueOf(record.Unlimited),
 		Weight: fair.Weight(math.Round(valueOf(record.Weight) * float64(fair.One))),
 	}
-	if size != (policy.Size{}) && (record.Plan != nil || record.ExpiresAtMs != nil) {
+	if size != (policy.Size{}) && (terms.Plan != nil || record.ExpiresAtMs != nil) {
 		t.row("exception", size.String()+until(valueOf(record.ExpiresAtMs)))
 	}
 	for _, name := range slices.Sorted(maps.Keys(record.Windows)) {

@@ -28,7 +28,7 @@ var manyRecords = flag.Int("records", 0, "run TestManyKeyRecords with this numbe
 const keyPolicies = `version: 2
 policies:
   reports: {limit: 10, period: month, plans: {pro: {limit: 100}}}
-  copy: {limit: 10, period: month, plans: {pro: {limit: 100}}}
+  copy: {limit: 10, period: month, plansFrom: copy, plans: {pro: {limit: 100}}}
   traffic: {strategy: fixedWindow, limit: 100000000, period: 1m}
   strict: {strategy: gcra, limit: 100000000, period: 1m, leasing: never}
 `
@@ -375,8 +375,8 @@ func TestAdviceForKeyWithoutUnits(t *testing.T) {
 // Billing and support staff change one customer, and neither undoes the other's changes.
 func TestPartsOfKeyRecord(t *testing.T) {
 	t.Parallel()
-	const spec = "{limit: 10, period: month, billingPeriods: true, plans: {pro: {limit: 100}}, windows: {day: {limit: 5, period: 1d}}}\n"
-	c := startReal(t, 1, "version: 2\npolicies:\n  api: "+spec+"  a,b: "+spec+"  copy: "+spec)
+	const spec = "limit: 10, period: month, billingPeriods: true, plans: {pro: {limit: 100}}, windows: {day: {limit: 5, period: 1d}}}\n"
+	c := startReal(t, 1, "version: 2\npolicies:\n  api: {"+spec+"  a,b: {plansFrom: 'a,b', "+spec+"  copy: {plansFrom: copy, "+spec)
 	run := commandRunner(t, c.members[0].addresses().GRPC)
 	exactly := func(text string) string { return "^" + regexp.QuoteMeta(text) + "\n$" }
 	run("", "key set api,nope ann --plan pro", `nope.*unknown policy`)
@@ -416,5 +416,36 @@ func TestCommandsForDenialByWindow(t *testing.T) {
 	r := keyText{Reason: "LIMIT", Windows: []jsonv1.KeyStatus{{Window: "day", Allowed: true}, {Window: "minute"}}}
 	if got := r.commandsText(); !strings.Contains(got, "tkcoord key set") || !strings.Contains(got, "--window minute") {
 		t.Errorf("got %q", got)
+	}
+}
+
+func TestKeysOfADependentPolicy(t *testing.T) {
+	t.Parallel()
+	const source = "reports: {concurrency: {limit: 1, perKey: true}, plans: {pro: {limit: 5}}}"
+	exports := func(keys string) string {
+		return source + ", exports: {period: 3650d, plans: {pro: {limit: 500}}, " + keys + "}"
+	}
+	c := startReal(t, 1, "version: 2\npolicies: {"+source+"}")
+	c.on("key", "set", "reports", "acme", "--plan", "pro", "--expires", "2h").wants(t, exitDone, "")
+	c.applyText(t, exports("limit: 1"), "--yes").wants(t, exitFailed, "(?s).*`plansFrom: reports`.*`plansFrom: exports`.*")
+	c.applyText(t, exports("limit: 5, plansFrom: reports"), "--yes").wantOutput(t, `stored under "reports" apply immediately`)
+	c.on("key", "get", "exports", "acme").wantOutput(t, `500, from the plan pro in the key's record under reports .* plan pro, until 2`)
+	c.on("key", "list", "exports", "--plan", "pro").wantOutput(t, `acme 500 plan pro`)
+	c.on("key", "set", "exports", "acme", "--plan", "pro").wants(t, exitFailed, `.*the policy "reports", which stores the plans.*\n`)
+	c.on("key", "unset", "exports", "acme").wants(t, exitDone, `(?s)warning: the key "acme" keeps the plan pro, because "reports".*`)
+
+	c.on("key", "set", "exports", "bob", "--limit", "7").wants(t, exitDone, "")
+	c.on("key", "block", "reports", "bob", "--note", "fraud").wants(t, exitDone, "")
+	c.on("key", "get", "exports", "bob").wantOutput(t, `blocked until it is unblocked under reports because fraud .* lift the block there`)
+	if r := c.on("key", "export", "exports"); r.stdout != `{"key":"bob","limit":7}`+"\n" {
+		t.Errorf("the export is %q, want only the policy's own record", r.stdout)
+	}
+
+	lower, log := "version: 2\npolicies: {"+exports("limit: 3, plansFrom: reports")+"}", accessLines(4, "acme")+accessLines(4, "eve")
+	var got previewReport
+	c.on("policy", "preview", "-f", fileOf(t, "new.yaml", lower), "--replay", fileOf(t, "access.log", log), "--replay-policy", "exports",
+		"--replay-key", "user", "-o", "json").json(t, &got)
+	if p := got.Replay; p.NewlyDenied != 1 || p.Keys[0].Key != "eve" {
+		t.Errorf("got %+v, want only eve to be denied", p)
 	}
 }

@@ -117,7 +117,7 @@ func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 	note(e.KeyRecords > 0 && keptUntil == "", records+" for good")
 	note(e.KeyRecords > 0 && keptUntil != "", records+", unless a policy of this name is added before "+keptUntil)
 	note(e.RestoredKeyRecords > 0, "restores "+pluralize(e.RestoredKeyRecords, "key record")+" of the deleted policy")
-	note(e.PlanRecords > 0, "forgets the plan of "+pluralize(e.PlanRecords, "key")+": their records name a plan that is removed")
+	note(e.PlanRecords > 0, "gives "+pluralize(e.PlanRecords, "key")+" another plan or billing period")
 	note(e.DeniedKeys > 0, "denies "+pluralize(e.DeniedKeys, "key")+" at once, whose usage has reached the new limit")
 	return notes
 }
@@ -168,7 +168,7 @@ func (p *preview) forgottenText(names []string) string {
 		parts = append(parts, pluralize(records, "key record"))
 	}
 	if plans > 0 {
-		parts = append(parts, "the plan of "+pluralize(plans, "key"))
+		parts = append(parts, "the present plan or billing period of "+pluralize(plans, "key"))
 	}
 	return strings.Join(parts, " and ")
 }

@@ -107,8 +107,9 @@ func TestPreviewCountsDowngradedKeys(t *testing.T) {
 
 	renamed := strings.Replace(before, "pro", "premium", 1)
 	r := c.applyText(t, renamed, "--yes")
-	r.wants(t, exitFailed, `.*nothing was applied: the change forgets the plan of 2 keys \(add --forget-usage api if .*\n`)
-	r.wantOutput(t, `forgets the plan of 2 keys: .* denies 1 key at once`)
+	r.wants(t, exitFailed,
+		`.*nothing was applied: the change forgets the present plan or billing period of 2 keys \(add --forget-usage api if .*\n`)
+	r.wantOutput(t, `gives 2 keys another plan or billing period .* denies 1 key at once`)
 	c.on("check", "api", "ann").wants(t, exitDone, "")
 	c.applyText(t, renamed, "--forget-usage", "api", "--yes").wants(t, exitDone, "")
 	c.on("check", "api", "ann").wants(t, exitNo, "")

@@ -94,7 +94,8 @@ func (a *cli) previewForReplay(cmd *cobra.Command, flags previewFlags, f *replay
 	}
 	records := make(map[string][]fsm.KeyChange)
 	for i := range p.Changes {
-		if c := &p.Changes[i]; c.Kind != policy.Add && c.Old.Serves(policy.Charge) {
+		// A concurrency limit decides no request of a replay, but may store the plans of other policies.
+		if c := &p.Changes[i]; c.Kind != policy.Add && c.Old.CountsKeys() {
 			s.policy = c.Name
 			records[c.Name], err = s.readRecords()
 			if err != nil {
@@ -126,6 +127,9 @@ func (a *cli) previewAgainstFiles(ctx context.Context, flags previewFlags, old [
 func (s *keySession) readRecords() (records []fsm.KeyChange, _ error) {
 	_, err := s.eachPage(&tkcoordv1.ListKeysRequest{Policy: s.policy, OmitUsage: true}, 0, func(page []*tkcoordv1.KeyStatus) error {
 		for _, status := range page {
+			if status.Record == nil { // The key has only a shared record, which is read under its own policy.
+				continue
+			}
 			record, err := wire.KeyRecordFromProto(status.Record)
 			if err != nil {
 				return err
