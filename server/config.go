@@ -72,6 +72,8 @@ type Config struct {
 	ShutdownDelay time.Duration
 	// Monitor enables the Monitor service, which reveals the keys of requests.
 	Monitor bool
+	// TakesNoLeases makes the node decide no check from leased credits, whatever the policies say. Edges can still lease.
+	TakesNoLeases bool
 	// Profiles enables /debug/pprof/ on the HTTP listener.
 	Profiles bool
 

@@ -21,6 +21,8 @@ func (s *Server) openLeaseHolder() (err error) {
 	if err != nil {
 		return err
 	}
-	s.services.Decider().UseCredits(s.leaseHolder)
+	if !s.cfg.TakesNoLeases {
+		s.services.Decider().UseCredits(s.leaseHolder)
+	}
 	return nil
 }

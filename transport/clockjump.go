@@ -228,6 +228,27 @@ func (n *Node) AcceptClock(ctx context.Context, confirmedLag clock.Millis, by fs
 	return from, to, nil
 }
 
+// AdvanceClock steps the clock of a lone voter forward by the given ms for a test, and returns the cluster clock afterwards. It calls
+// moveWall, which must move Clocks.Wall forward by as much, before the clock is steered again. No denial stays cached.
+func (n *Node) AdvanceClock(ctx context.Context, by clock.Millis, moveWall func()) (clock.Millis, error) {
+	if !n.clock.lockSteering(ctx) {
+		return 0, ctx.Err()
+	}
+	defer n.clock.unlockSteering()
+	if by == 0 {
+		return n.clock.Now(), nil
+	}
+	to := n.clock.Now() + by
+	applied, err := n.Propose(ctx, fsm.Step{To: to})
+	if err := errors.Join(err, applied.Err); err != nil {
+		return 0, fmt.Errorf("step the cluster clock: %w", err)
+	}
+	moveWall()
+	n.clock.raiseReference(to)
+	n.replica.KeyChanges().AddLoss()
+	return n.clock.Now(), nil
+}
+
 func formatInstant(at clock.Millis) string {
 	return time.UnixMilli(int64(at)).UTC().Format(time.RFC3339)
 }

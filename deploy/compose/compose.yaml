@@ -12,6 +12,7 @@ services:
       # These come from the shell or from .env. The node generates a token that is not set.
       TKCOORD_APP_TOKEN: ${TKCOORD_APP_TOKEN:-}
       TKCOORD_EDGE_TOKEN: ${TKCOORD_EDGE_TOKEN:-}
+      TKCOORD_BILLING_TOKEN: ${TKCOORD_BILLING_TOKEN:-}
       TKCOORD_OPERATOR_TOKEN: ${TKCOORD_OPERATOR_TOKEN:-}
     ports:
       - 127.0.0.1:7705:7705 # the HTTP API and the web console

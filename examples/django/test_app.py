@@ -1,3 +1,5 @@
+from datetime import timedelta
+
 import tkcoord
 from django.test import SimpleTestCase
 from tkcoord.testing import Node
@@ -12,7 +14,14 @@ class LimitTests(SimpleTestCase):
 
     def test_upgrade(self):
         self.assertEqual([self.status("/report") for _ in range(4)], [200, 200, 200, 429])
-        tkcoord.Client().keys.set("reports", "ann", plan="pro")
+        tkcoord.Client(token=self.node.billing_token).keys.set("reports", "ann", plan="pro")
+        self.assertEqual(self.status("/report"), 200)
+        with tkcoord.Client().permit("exports", "ann"):
+            self.assertEqual(self.status("/export"), 200)
+
+    def test_next_month(self):
+        self.assertEqual([self.status("/report") for _ in range(4)], [200, 200, 200, 429])
+        self.node.advance(timedelta(days=31))
         self.assertEqual(self.status("/report"), 200)
 
     def test_one_export_at_a_time(self):

@@ -14,7 +14,14 @@ const get = (path) => request(app).get(path).set("X-Customer", "ann");
 
 test("an upgrade", async () => {
   for (const status of [200, 200, 200, 429]) await get("/report").expect(status);
-  await new Client().keys.set("reports", "ann", { plan: "pro" });
+  await new Client({ token: node.billingToken }).keys.set("reports", "ann", { plan: "pro" });
+  await get("/report").expect(200);
+  await new Client().withPermit("exports", "ann", () => get("/export").expect(200));
+});
+
+test("the next month", async () => {
+  for (const status of [200, 200, 200, 429]) await get("/report").expect(status);
+  await node.advance(31 * 86_400_000);
   await get("/report").expect(200);
 });
 

@@ -13,6 +13,7 @@ policies:
     applicationRefunds: true # The service may reset a key.
   exports:
     concurrency: { limit: 1, perKey: true }
+    plansFrom: reports # Each customer has the plan that is stored under reports.
     plans:
       free: {}
       pro: { limit: 5 }

@@ -18,6 +18,17 @@ settings.configure(
 django.setup()
 
 
+@pytest.fixture(autouse=True)
+def token_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The variable is for the programs that the tests start."""
+    monkeypatch.setenv("TKCOORD_TOKEN", Node.app_token)
+
+
+@pytest.fixture
+def billing(tkcoord_node: Node) -> tkcoord.Client:
+    return tkcoord.Client(token=Node.billing_token)
+
+
 @pytest.fixture
 def client(tkcoord_node: Node) -> tkcoord.Client:
     return tkcoord.Client()

@@ -161,7 +161,9 @@ async def test_open_requests_pace_batches(async_client: AsyncClient, network: Ne
     assert await lone
 
 
-async def test_a_paused_key_leaves_slots(async_client: AsyncClient, network: Network) -> None:
+async def test_a_paused_key_leaves_slots(
+    billing: tkcoord.Client, async_client: AsyncClient, network: Network
+) -> None:
     await async_client.pause("fast", "partner", 600)
     jobs = asyncio.gather(
         *(
@@ -174,7 +176,7 @@ async def test_a_paused_key_leaves_slots(async_client: AsyncClient, network: Net
     while len({body["key"] for body in network.bodies if "arrival_us" in body}) < 300:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     assert len({body["key"] for body in network.bodies if body["poll_ms"]}) == 86
-    await async_client.keys.unblock("fast", "partner")
+    billing.keys.unblock("fast", "partner")
     await jobs
 
 

@@ -87,7 +87,7 @@ def test_waiting(client: Client) -> None:
 
 
 def test_keys(client: Client) -> None:
-    keys, key = client.keys, "a&b=c /+é"
+    keys, key = Client(token=Node.operator_token).keys, "a&b=c /+é"
     keys.set("api", key, plan="pro")
     assert keys.get("api", key, shortened=False).limit == 6
     assert [status.key for status in keys.list("api", page_size=5).keys] == [key]
@@ -419,6 +419,7 @@ PROGRAMS += ["CROWD_OF_TURNS", "CROWD_OF_PERMITS", "SLOW_LOOP", "MANY_LOOPS", "C
 def test_worker_processes(
     tkcoord_node: Node, monkeypatch: pytest.MonkeyPatch, program: str
 ) -> None:
+    monkeypatch.setenv("TKCOORD_TOKEN", Node.operator_token)  # One program also unblocks keys.
     monkeypatch.setenv("TKCOORD_URLS", tkcoord_node.url.replace("127.0.0.1", "localhost"))
     monkeypatch.setenv("TKCOORD_TIMEOUT", "30s")
     command = [sys.executable, "-Wignore", "-c", program]

@@ -304,12 +304,14 @@ def test_faulty_refund_if(client: tkcoord.Client, caplog: pytest.LogCaptureFixtu
     assert "refund_if has failed" in caplog.text
 
 
-def test_refund_takes_back_only_its_own_charge(client: tkcoord.Client) -> None:
+def test_refund_takes_back_only_its_own_charge(
+    billing: tkcoord.Client, client: tkcoord.Client
+) -> None:
     def fail_after_another_check() -> int:
         client.check("included", "ann", 3)
         return 500
 
-    client.keys.top_up("credits", "ann", 5, reference="pay-1")
+    billing.keys.top_up("credits", "ann", 5, reference="pay-1")
     client.check("included", "ann", 9)
     get = serve_asgi(fail_after_another_check, "included", key="ann", cost=2, refund_if=bool)
     assert get().status_code == 500

@@ -129,7 +129,8 @@ def test_flood_of_keys_resets_no_local_count(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.anyio
 async def test_blocked_loop_is_no_outage(tkcoord_node: Node) -> None:
     await AsyncClient().peek("quota", "ann")  # The node is ready.
-    _cluster.test_nodes.append(Settings(urls=(tkcoord_node.url,), timeout=3))
+    settings = Settings(urls=(tkcoord_node.url,), timeout=3, token=Node.app_token)
+    _cluster.redirections.append(lambda _: settings)
     try:
         # The first check waits for a probe, and the second one for its connection.
         for key in ("ann", "bob"):
@@ -137,9 +138,10 @@ async def test_blocked_loop_is_no_outage(tkcoord_node: Node) -> None:
             await asyncio.sleep(0)
             time.sleep(3.1)  # noqa: ASYNC251
             assert (await checking).remaining == 4
-            _cluster.find_cluster(_cluster.test_nodes[-1]).nodes.all[0].generation += 1
+            _cluster.find_cluster(settings).nodes.all[0].generation += 1
     finally:
-        _cluster.forget_cluster(_cluster.test_nodes.pop())
+        _cluster.redirections.pop()
+        _cluster.forget_cluster(settings)
 
 
 def test_leaked_slots_come_back() -> None:

@@ -32,7 +32,8 @@ def count_permits(policy: str = "exports", key: str = "ann") -> int:
 
 def revoke(node: Node, reservation_id: str | None) -> None:
     url = node.url + "/v1/reservations/cancel"
-    httpx.post(url, json={"id": reservation_id}, trust_env=False, timeout=30).raise_for_status()
+    body, headers = {"id": reservation_id}, {"Authorization": f"Bearer {node.operator_token}"}
+    httpx.post(url, json=body, headers=headers, trust_env=False, timeout=30).raise_for_status()
 
 
 async def test_work_outlasts_both_ttls(client: Client, async_client: AsyncClient) -> None:

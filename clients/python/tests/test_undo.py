@@ -52,11 +52,11 @@ def lose_responses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("is_in_batch", [False, True])
 def test_only_what_was_served_stays_charged(
-    client: Client, monkeypatch: pytest.MonkeyPatch, is_in_batch: bool
+    billing: Client, client: Client, monkeypatch: pytest.MonkeyPatch, is_in_batch: bool
 ) -> None:
     if is_in_batch:
         begin_sequence(client)
-    client.keys.top_up("credits", "ann", 100, reference="pay-1")
+    billing.keys.top_up("credits", "ann", 100, reference="pay-1")
     client.check("credits", "ann", 1)
     lose_responses(monkeypatch)
 

@@ -44,13 +44,13 @@ def test_a_reservation_waits_and_a_cancelled_one_costs_nothing(client: Client) -
     assert client.peek("included", "ann").remaining == 9
 
 
-def test_a_late_turn_is_not_used(client: Client) -> None:
+def test_a_late_turn_is_not_used(billing: Client, client: Client) -> None:
     async def run() -> None:
         client.pause("paced", "ann", 600)
         waiting = asyncio.create_task(AsyncClient().wait("paced", "ann", max_wait=math.inf))
         await await_waiting(client, "paced", 1)
         await asyncio.sleep(0.1)
-        client.keys.unblock("paced", "ann")
+        billing.keys.unblock("paced", "ann")
         # The turn comes while the event loop is blocked.
         time.sleep(0.5)  # noqa: ASYNC251
         resumed_at_ms = time.time() * 1000

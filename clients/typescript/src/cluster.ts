@@ -496,12 +496,12 @@ export class Cluster {
 const clustersBySettings = new Map<string, Cluster>();
 const clustersOfClients = new WeakMap<Settings, Cluster>();
 
-/** The nodes that startNode has started. The last one replaces the cluster of every client. */
-export const testClusters: Cluster[] = [];
+/** One function for each running test node. The last one replaces the cluster of every client. */
+export const redirections: ((settings: Settings) => Cluster)[] = [];
 
 /** Returns the cluster that a client's settings describe. */
 export function clusterOf(settings: Settings): Cluster {
-  const known = testClusters.at(-1) ?? clustersOfClients.get(settings);
+  const known = redirections.at(-1)?.(settings) ?? clustersOfClients.get(settings);
   if (known) return known;
   const key = JSON.stringify(settings);
   const cluster = clustersBySettings.get(key) ?? new Cluster(settings);

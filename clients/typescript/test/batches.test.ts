@@ -10,7 +10,7 @@ import { type TestContext, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Client } from "tkcoord";
-import { testClusters } from "../dist/cluster.js";
+import { redirections } from "../dist/cluster.js";
 import { awaitKey, client, node } from "./setup.js";
 
 interface Body {
@@ -28,7 +28,7 @@ type Interference = (res: ServerResponse, forward: () => Promise<string>) => Pro
 
 /** Returns a client that has begun its sequence, behind a proxy that records its checks. */
 async function startNetwork(t: TestContext) {
-  testClusters.pop();
+  redirections.pop();
   const bodies: Body[] = [];
   const interferences: Interference[] = [];
   const retries = { gate: Promise.resolve() };
@@ -36,7 +36,10 @@ async function startNetwork(t: TestContext) {
     const body = req.method === "POST" ? await text(req) : undefined;
     if (req.url?.startsWith("/v1/check")) bodies.push(JSON.parse(body ?? ""));
     const forward = async () => {
-      const headers = { "Content-Type": "application/json" };
+      const headers = {
+        "Content-Type": "application/json",
+        Authorization: `Bearer ${node.operatorToken}`,
+      };
       const response = await fetch(node.url + req.url, { method: req.method, headers, body });
       res.statusCode = response.status;
       return response.text();
@@ -213,7 +216,7 @@ test("many waits add one listener to their signal", async () => {
 const CROWD = `
 import { setTimeout } from "node:timers/promises";
 import { Client } from "tkcoord";
-const client = new Client({ urls: process.argv[1], timeoutMs: 30_000 });
+const client = new Client({ urls: process.argv[1], token: "operator-token-for-tests", timeoutMs: 30_000 });
 const { run, obstruct } = {
   turns: {
     run: (key) => client.wait("fast", key, { maxWaitMs: 3_600_000 }),

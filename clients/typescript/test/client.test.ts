@@ -58,7 +58,7 @@ test("waiting", async () => {
 });
 
 test("keys", async () => {
-  const { keys } = client;
+  const { keys } = new Client({ token: node.operatorToken });
   const key = "a&b=c /+é";
   await keys.set("api", key, { plan: "pro", eventTimeMs: Date.now() });
   assert.equal((await keys.get("api", key, { shortened: false })).limit, 6);

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type Options, rateLimit } from "tkcoord/express-rate-limit";
-import { awaitKey, client, loseResponses, node, preflight, serve } from "./setup.js";
+import { awaitKey, billing, client, loseResponses, node, preflight, serve } from "./setup.js";
 
 const logger = { warn: assert.ifError, error: assert.ifError };
 const limiter = (options: Partial<Options> = {}) =>
@@ -119,18 +119,19 @@ test("the key's record applies", async (t) => {
   const middleware = limiter({ standardHeaders: "draft-8" });
   const { get, admitted } = await serve(t, middleware);
   assert.equal(await middleware.getKey("ann"), undefined);
-  await client.keys.set("quota", "ann", { limit: 7 });
+  await billing.keys.set("quota", "ann", { limit: 7 });
   assert.equal((await get()).headers.get("X-RateLimit-Remaining"), "6");
   assert.equal(await admitted(), 6);
   assert.equal((await middleware.getKey("ann"))?.totalHits, 7);
   assert(Number((await get()).headers.get("Retry-After")) > 60);
-  await middleware.resetKey("ann");
-  await client.keys.topUp("quota", "ann", 2, { reference: "pay-1" });
+  await assert.rejects(middleware.resetKey("ann"), /applicationRefunds/);
+  await limiter({ client: billing }).resetKey("ann");
+  await billing.keys.topUp("quota", "ann", 2, { reference: "pay-1" });
   assert.equal((await get()).headers.get("X-RateLimit-Limit"), "9");
   assert.equal(await admitted(), 8);
-  await client.keys.set("quota", "ann", { unlimited: true });
+  await billing.keys.set("quota", "ann", { unlimited: true });
   assert.equal(await admitted(), 10);
-  await client.keys.block("quota", "ann");
+  await billing.keys.block("quota", "ann");
   assert.equal(await admitted(), 0);
 });
 

@@ -173,7 +173,7 @@ test("a runtime without the modules of Node.js uses fetch", async () => {
   };
   const classes = { AbortController, Headers, Response, ReadableStream, TextEncoder };
   const edge = runInNewContext(`${text}; tkcoord`, { ...web, ...classes });
-  const client = new edge.Client({ urls: node.url, timeoutMs: 30_000 });
+  const client = new edge.Client({ urls: node.url, token: node.appToken, timeoutMs: 30_000 });
   const handler = edge.rateLimit("api", { key: "ann", client }, () =>
     client.withPermit("exports", "ann", () => new Response("done")),
   );

@@ -6,13 +6,13 @@ import { type TestContext, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Client, type ClientOptions, UnavailableError } from "tkcoord";
-import { Cluster, type Request, testClusters } from "../dist/cluster.js";
+import { Cluster, type Request, redirections } from "../dist/cluster.js";
 import { chargeLocally } from "../dist/local-limit.js";
 import { client, collectWarnings, eventually, node } from "./setup.js";
 
 /** Returns a client that reaches the test node through a proxy, and a client without the proxy. */
 async function startProxy(t: TestContext, options: ClientOptions = {}) {
-  testClusters.pop();
+  redirections.pop();
   const sockets = new Set<Socket>();
   let isFrozen = false;
   const links = new Map<Socket, Socket>();
@@ -121,8 +121,12 @@ test("the backlog is bounded, and each of its debits counts once", async (t) => 
   await accept();
   await eventually(async () => (await direct.keys.get("tokens", "ann")).used === 1);
 
-  testClusters.push(new Cluster({ urls: ["http://127.0.0.1:1"], timeoutMs: 1 }));
-  t.after(() => Object.assign(testClusters.pop() ?? {}, { isClosed: true }));
+  const dead = new Cluster({ urls: ["http://127.0.0.1:1"], timeoutMs: 1 });
+  redirections.push(() => dead);
+  t.after(() => {
+    redirections.pop();
+    dead.isClosed = true;
+  });
   const debit = () => client.debit("tokens", "ann", 1).catch((error) => error.isRetried);
   const results = await Promise.all(Array.from({ length: 10_005 }, debit));
   assert.equal(results.filter(Boolean).length, 10_000);
@@ -185,7 +189,7 @@ test("a request to the only node is not repeated while that is silent", async (t
 
 for (const stallMs of [1500, 3000]) {
   test(`a stall of ${stallMs} ms is no outage, and no check counts twice`, async () => {
-    testClusters.pop();
+    redirections.pop();
     const warm = new Client({ urls: node.url, timeoutMs: 2000 });
     const cold = new Client({ urls: node.url, timeoutMs: 2001 });
     await warm.peek("tokens", "ann");

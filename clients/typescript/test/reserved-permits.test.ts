@@ -16,7 +16,10 @@ const also = [{ policy: "exports", key: "ann" }];
 const used = async (policy: string, key = "ann") => (await client.keys.get(policy, key)).used;
 
 async function revoke({ id }: Reservation) {
-  const headers = { "Content-Type": "application/json" };
+  const headers = {
+    "Content-Type": "application/json",
+    Authorization: `Bearer ${node.operatorToken}`,
+  };
   const init = { method: "POST", headers, body: JSON.stringify({ id }) };
   assert((await fetch(`${node.url}/v1/reservations/cancel`, init)).ok);
 }

@@ -9,7 +9,10 @@ import { handleRefusals } from "tkcoord/express";
 import { startNode, type TestNode } from "tkcoord/testing";
 import { Cluster, type Request } from "../dist/cluster.js";
 
+// The variable is for the programs that the tests start, and for clients that they do not redirect.
+process.env.TKCOORD_TOKEN = "app-token-for-tests";
 export const client = new Client();
+export const billing = new Client({ token: "billing-token-for-tests" });
 export let node: TestNode;
 
 beforeEach(async () => {

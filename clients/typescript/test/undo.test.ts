@@ -9,6 +9,7 @@ import { APIError, UnavailableError } from "tkcoord";
 import {
   awaitKey,
   awaitRelease,
+  billing,
   client,
   collectWarnings,
   interceptCalls,
@@ -19,7 +20,7 @@ import {
 for (const isInBatch of [false, true]) {
   test(`only what was served stays charged, ${isInBatch ? "in batches" : "by ID"}`, async (t) => {
     for (let i = 0; isInBatch && i < 9; i++) await client.check("exact", "first");
-    await client.keys.topUp("credits", "ann", 100, { reference: "pay-1" });
+    await billing.keys.topUp("credits", "ann", 100, { reference: "pay-1" });
     await client.check("credits", "ann");
     loseResponses(t);
     const isAdmitted = async (cost: number, limit?: number) => {

@@ -8,6 +8,7 @@ import os
 import random
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -406,13 +407,13 @@ _clusters: dict[tuple[int, Settings], Cluster] = {}
 local_counts = LocalCounts()
 """The counts of all local limits of this process."""
 
-test_nodes: list[Settings] = []
-"""The running instances of testing.Node. The last one replaces the cluster of every client."""
+redirections: list[Callable[[Settings], Settings]] = []
+"""One function for each running testing.Node. The last one replaces every client's settings."""
 
 
 def find_cluster(settings: Settings) -> Cluster:
     """Returns this process's view of a cluster."""
-    key = (os.getpid(), test_nodes[-1] if test_nodes else settings)
+    key = (os.getpid(), redirections[-1](settings) if redirections else settings)
     return _clusters.get(key) or _clusters.setdefault(key, Cluster(key[1]))
 
 

@@ -19,16 +19,16 @@ import (
 
 // accessOptions are the settings of a node for authentication and authorization.
 type accessOptions struct {
-	roles                              string
-	callersFile                        string
-	fleetSecretFile, monitorSecretFile string
-	gossipKeyFile                      string
-	plainGRPC, acceptsPlaintext        bool
-	appToken, edgeToken, operatorToken tokenOptions
+	roles                                            string
+	callersFile                                      string
+	fleetSecretFile, monitorSecretFile               string
+	gossipKeyFile                                    string
+	plainGRPC, acceptsPlaintext                      bool
+	appToken, edgeToken, billingToken, operatorToken tokenOptions
 }
 
 func (o *accessOptions) tokens() []*tokenOptions {
-	return []*tokenOptions{&o.appToken, &o.edgeToken, &o.operatorToken}
+	return []*tokenOptions{&o.appToken, &o.edgeToken, &o.billingToken, &o.operatorToken}
 }
 
 func defaultAccessOptions() accessOptions {
@@ -36,6 +36,7 @@ func defaultAccessOptions() accessOptions {
 		roles:         rolesEnforce,
 		appToken:      tokenOptions{caller: access.Identity{Name: "app", Role: access.Edge, IsOnlyForSDK: true}},
 		edgeToken:     tokenOptions{caller: access.Identity{Name: "edge", Role: access.Edge}},
+		billingToken:  tokenOptions{caller: access.Identity{Name: "billing", Role: access.Support}},
 		operatorToken: tokenOptions{caller: access.Identity{Name: "operator", Role: access.Operator}},
 	}
 }

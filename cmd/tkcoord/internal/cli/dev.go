@@ -44,6 +44,9 @@ type devOptions struct {
 	apiHosts []string
 	// untilEOF is true if the end of standard input stops the cluster.
 	untilEOF bool
+	// input has the lines of standard input if untilEOF is true, and is otherwise nil.
+	input    lineReader
+	test     testMode
 	policies []string
 	strict   bool
 	// journalPath is the value of --journal, from which dev derives journal.
@@ -75,6 +78,12 @@ Five flags can also be set in the environment, for example in a container:
 TKCOORD_DEV_LISTEN, TKCOORD_DEV_NODES, TKCOORD_POLICIES, TKCOORD_API_HOSTS and
 TKCOORD_JOURNAL. The journal has the lines of the first node of each cluster.
 
+With --test-node, one node runs for the tests of an application. It checks the
+roles of a standalone node, with the tokens app-token-for-tests,
+billing-token-for-tests, edge-token-for-tests and operator-token-for-tests. The
+line "advance MILLISECONDS" on standard input moves its clock. It answers with
+"advanced" and the new Unix time in milliseconds, or with "refused" and why.
+
 With --regions, the cluster is the root of regions that share its limits.
 
 With --demo, edges ask for more than a global budget, a weighted fair share and
@@ -97,7 +106,7 @@ turn. The demo fails as soon as its edges have exceeded a limit.`,
 				return usageError{err}
 			}
 			alias := o.applyContractFlags(cmd.LocalFlags())
-			if err := o.validate(); err != nil {
+			if err := errors.Join(o.resolveTestNode(cmd.LocalFlags()), o.validate()); err != nil {
 				return usageError{err}
 			}
 			o.journal, a.stdout = configureJournal(o.journalPath, a.stdout, a.stderr)
@@ -122,6 +131,7 @@ func (o *devOptions) register(f *pflag.FlagSet) {
 	f.TextVar(&o.listen, "listen", devLoopback, "IP `address` for gRPC, the HTTP API and metrics; 0.0.0.0 means all interfaces")
 	f.StringSliceVar(&o.apiHosts, "api-hosts", nil, "public DNS `names` by which clients may reach the HTTP API")
 	f.BoolVar(&o.untilEOF, "until-eof", false, "also stop at the end of standard input, so that the cluster cannot outlive a test")
+	f.BoolVar(&o.test.isOn, "test-node", false, "run one node with tokens and a clock that a test can move; implies --until-eof")
 	f.StringArrayVar(&o.policies, "policies", nil, "`file` or directory of policies instead of the samples; may be repeated")
 	o.registerContractFlags(f)
 	registerStrict(f, "strict-policies", &o.strict)
@@ -166,8 +176,9 @@ func (a *cli) dev(ctx context.Context, o *devOptions) error {
 	}
 	if o.untilEOF {
 		signal.Ignore(syscall.SIGPIPE) // The reader of stdout has usually gone too, and the cluster must still clean up.
+		o.input = make(lineReader)
 		go func() {
-			_, _ = io.Copy(io.Discard, a.stdin) // An error also ends the input.
+			o.input.readUntilEOF(ctx, a.stdin)
 			stop()
 		}()
 	}
@@ -220,13 +231,17 @@ func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout
 	if err == nil {
 		err = c.openRegions(ctx, o, dir, log)
 	}
+	if err == nil && o.test.isOn {
+		err = o.test.skipWindowEnds(ctx, c.members[0].node(), policies)
+	}
 	if err != nil {
 		if ctx.Err() != nil {
 			return nil
 		}
 		return err
 	}
-	c.printOverview(stdout, policies)
+	c.printOverview(stdout, policies, o.test.isOn)
+	go o.answerLines(ctx, c, stdout)
 	if o.demo.on {
 		err = runDemo(ctx, &o.demo, c, ofDemo, stdout)
 	} else {
@@ -263,7 +278,7 @@ func (o *devOptions) initialPolicies(ctx context.Context, a *cli) ([]policy.Poli
 
 // printOverview prints the nodes' addresses, the policies, and commands to try. With the sample
 // policies the text fits into 80 columns.
-func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
+func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy, needsToken bool) {
 	nodes := &table{}
 	nodes.row("NODE", "GRPC", "RAFT (MTLS)", "GOSSIP", "HTTP")
 	for _, x := range append([]*devCluster{c}, c.regions...) {
@@ -289,7 +304,11 @@ func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 		try = suggestions(policies, programName(), c.regions[0].addresses()[0]) + fmt.Sprintf("  %s region status --addr %s\n",
 			programName(), c.addresses()[0])
 	}
-	try += curlSuggestion(policies, c.apiURL())
+	if needsToken {
+		try = "  export TKCOORD_TOKEN=operator" + testTokenSuffix + "\n" + try
+	} else {
+		try += curlSuggestion(policies, c.apiURL())
+	}
 	fmt.Fprintf(w, "try, in another terminal:\n%sready %s; Ctrl-C stops it\n", try, strings.Join(c.addresses(), ","))
 }
 

@@ -148,9 +148,15 @@ func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Fil
 	}
 	s.services, s.api.Hosts = o.services, o.apiHosts
 	s.tuning.Gossip.Timing = loopbackTiming
+	if o.test.isOn {
+		o.test.setTokens(&s.access)
+	}
 	c, err := s.serverConfig(log)
 	if err != nil {
 		return c, err
+	}
+	if o.test.isOn {
+		o.test.configure(&c)
 	}
 	c.TrustsRemoteCallers = o.isExposed()
 	if o.configureNode != nil {
@@ -224,6 +230,13 @@ func (m *devMember) addresses() transport.Addresses {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.server.Node().Addresses()
+}
+
+// node returns the member's node, which a restart replaces.
+func (m *devMember) node() *transport.Node {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.server.Node()
 }
 
 // ready returns nil if the member is serving, and otherwise the reason why it is not.

@@ -16,7 +16,9 @@ import (
 
 // secretSettings are the settings of a node or an edge whose values are secrets. Each has a counterpart with
 // the suffix -file.
-var secretSettings = []string{"gossip-key", "fleet-secret", "monitor-secret", "app-token", "edge-token", "operator-token", "metrics-token"}
+var secretSettings = []string{
+	"gossip-key", "fleet-secret", "monitor-secret", "app-token", "edge-token", "billing-token", "operator-token", "metrics-token",
+}
 
 // checkSecretFlags looks for secrets on the command line of a node or an edge. It returns a warning for each
 // one that is accepted, and an error for the others. It must be called before resolveSettings,

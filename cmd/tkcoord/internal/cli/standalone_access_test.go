@@ -113,12 +113,14 @@ func wantUnauthenticated(t *testing.T, address string, service protoreflect.Serv
 func TestStandaloneTakesGivenTokens(t *testing.T) {
 	t.Parallel()
 	const app, operator, reader = "the-token-of-the-app", "the-token-of-the-operator", "the-token-of-the-reader"
-	const ofEdges = "the-token-of-the-edges"
+	const ofEdges, billing = "the-token-of-the-edges", "the-token-of-the-billing"
 	n := newStandalone(t, dailyLimits("reports 10"), "--operator-token-file", fileOf(t, "token", operator+"\n"),
 		"--callers", fileOf(t, "callers.yaml", "- {name: board, role: reader, token: "+reader+"}"))
-	n.env = []string{"TKCOORD_APP_TOKEN=" + app, "TKCOORD_EDGE_TOKEN=" + ofEdges}
+	n.env = []string{"TKCOORD_APP_TOKEN=" + app, "TKCOORD_EDGE_TOKEN=" + ofEdges, "TKCOORD_BILLING_TOKEN=" + billing}
 	n.startReady()
-	statuses := map[string]int{app: http.StatusOK, ofEdges: http.StatusOK, operator: http.StatusOK, reader: http.StatusForbidden}
+	statuses := map[string]int{
+		app: http.StatusOK, ofEdges: http.StatusOK, operator: http.StatusOK, reader: http.StatusForbidden, billing: http.StatusForbidden,
+	}
 	for token, want := range statuses {
 		if code, body := n.check(token, "reports"); code != want {
 			t.Errorf("a check with %s: got %d %s, want %d", token, code, body, want)
@@ -241,4 +243,16 @@ func TestStandaloneWithServerCertificate(t *testing.T) {
 			t.Errorf("status with the system's authorities: %v: %s", err, out)
 		}
 	}
+}
+
+func TestStandaloneHasATokenForBilling(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, "version: 2\npolicies: {reports: {limit: 1, period: month, plans: {pro: {limit: 9}}}}")
+	n.startReady()
+	as := func(caller string, args ...string) result {
+		return tkcoord(t, append(args, "--addr", n.at["grpc"], "--token-file", filepath.Join(n.data, caller+".token"))...)
+	}
+	as("app", "key", "set", "reports", "ann", "--plan", "pro").wants(t, exitFailed, `.*needs the role .*support.*\n`)
+	as("billing", "key", "set", "reports", "ann", "--plan", "pro").wants(t, exitDone, "")
+	as("billing", "policy", "delete", "reports", "--yes").wants(t, exitFailed, `.*needs the role .*operator.*\n`)
 }
