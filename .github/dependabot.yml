@@ -3,7 +3,7 @@ version: 2
 updates:
   # These modules follow the product through `replace`, so one pull request must update them all.
   - package-ecosystem: gomod
-    directories: [/, /jepsen, /interop, /interop/envoy]
+    directories: [/, /jepsen, /interop, /interop/envoy, /examples/subscriptions]
     schedule:
       interval: weekly
     groups:

@@ -2,126 +2,107 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"log"
+	"io"
+	"log/slog"
 	"net/http"
 	"time"
+
+	"github.com/stripe/stripe-go/v87"
 
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// A handler applies Stripe's events, which may arrive late, repeatedly and in any order.
+// These are the policies in policies.yaml under which the handler stores plans and purchases. Their keys are Stripe's customer IDs.
+const planPolicy, balancePolicy = "tokens", "balance"
+
+const (
+	maxEventBytes = 1 << 20
+	eventTimeout  = 20 * time.Second
+)
+
+// A handler receives Stripe's events, which may arrive late, repeatedly and in any order. It takes nothing from an event but the customer.
+// It reads that customer's subscriptions and payments from Stripe, and sets what they say. It has no state of its own, so any number of
+// instances can run at once.
 type handler struct {
 	keys   *edge.Keys
-	stripe *stripeAccount
+	stripe *stripe.Client
+	// signingSecret belongs to the webhook endpoint.
+	signingSecret string
+	log           *slog.Logger
 }
+
+// ignored is the error for an event that no further delivery could apply. Its text is the reason.
+type ignored string
+
+func (reason ignored) Error() string { return string(reason) }
 
 func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	e, err := h.stripe.readEvent(r)
+	event, err := h.readEvent(w, r)
 	if err != nil {
-		http.Error(w, err.Error(), http.StatusBadRequest)
+		h.log.Warn("refused a request", "reason", err)
+		http.Error(w, "the request is no event that Stripe has recently signed", http.StatusBadRequest)
 		return
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(r.Context(), eventTimeout)
 	defer cancel()
-	switch e.Type {
-	case "customer.subscription.created", "customer.subscription.updated",
-		"customer.subscription.deleted":
-		err = h.followSubscription(ctx, e)
-	case "payment_intent.succeeded":
-		err = h.addPurchase(ctx, e)
-	case "charge.refunded", "charge.dispute.funds_withdrawn", "charge.dispute.funds_reinstated":
-		err = h.followReversal(ctx, e)
+	log := h.log.With("event", event.ID, "type", event.Type)
+	customer, err := h.findCustomer(ctx, &event)
+	if err == nil {
+		log = log.With("customer", customer)
+		err = h.followCustomer(ctx, log, customer)
 	}
-	if err != nil { // Every call is safe to repeat, so Stripe may deliver the event again.
-		log.Printf("event %s: %v", e.ID, err)
+	switch reason, isIgnored := errors.AsType[ignored](err); {
+	case isIgnored:
+		log.Info("ignored the event", "reason", reason)
+	case err != nil: // Stripe delivers the event again.
+		log.Error("could not apply the event", "reason", err)
 		http.Error(w, "the event was not applied", http.StatusInternalServerError)
-	}
-}
-
-// followSubscription sets the plan and the period of a subscription, or unsets the plan.
-func (h *handler) followSubscription(ctx context.Context, e event) error {
-	var s subscription
-	if err := json.Unmarshal(e.Data.Object, &s); err != nil {
-		return err
-	}
-	change := edge.KeyChange{Key: s.Customer, EventTime: time.Unix(e.Created, 0)}
-	switch s.Status {
-	case "incomplete", "incomplete_expired":
-		return nil // The subscription never began, and the customer may have another by now.
-	case "trialing", "active":
-		if len(s.Items.Data) != 1 || s.Items.Data[0].Price.LookupKey == "" {
-			return fmt.Errorf("the subscription of %s needs one price with a lookup key", s.Customer)
-		}
-		item, record := s.Items.Data[0], &change.Record
-		record.Plan = item.Price.LookupKey
-		record.PeriodStart = time.Unix(item.PeriodStart, 0)
-		record.PeriodEnd = time.Unix(item.PeriodEnd, 0)
-		if s.CancelAt != 0 {
-			record.PlanExpiresAt = time.Unix(s.CancelAt, 0)
-		} else if s.CancelAtPeriodEnd {
-			record.PlanExpiresAt = record.PeriodEnd
-		}
 	default:
-		change.Remove = []edge.KeyPart{edge.PartPlan}
-		// Stripe's times are whole seconds. Within one second, the end of a subscription is last.
-		change.EventTime = change.EventTime.Add(time.Millisecond)
+		log.Info("applied the event")
 	}
-	_, err := h.keys.Apply(ctx, "tokens", change)
-	return err
 }
 
-// addPurchase gives a customer the units that a payment has bought.
-func (h *handler) addPurchase(ctx context.Context, e event) error {
-	var p payment
-	if err := json.Unmarshal(e.Data.Object, &p); err != nil || p.Metadata.Units == 0 {
-		return err
+// readEvent returns the event in a request, or an error unless Stripe has recently signed it.
+func (h *handler) readEvent(w http.ResponseWriter, r *http.Request) (stripe.Event, error) {
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxEventBytes))
+	if err != nil {
+		return stripe.Event{}, err
 	}
-	return h.topUp(ctx, p, p.ID)
+	// An event has the API version of its endpoint. findCustomer reads only IDs, which are the same in all versions.
+	return stripe.ConstructEvent(body, r.Header.Get("Stripe-Signature"), h.signingSecret, stripe.WithIgnoreAPIVersionMismatch())
 }
 
-// followReversal takes back the units of a payment that is refunded in full or disputed. It
-// returns them if the dispute is won.
-func (h *handler) followReversal(ctx context.Context, e event) error {
-	var r reversal
-	if err := json.Unmarshal(e.Data.Object, &r); err != nil || r.PaymentID == "" {
-		return err
+// findCustomer returns the ID of the customer whom an event concerns. If there is none, the error is of the type ignored.
+func (h *handler) findCustomer(ctx context.Context, event *stripe.Event) (string, error) {
+	field := func(name string) (text string) {
+		if event.Data != nil {
+			text, _ = event.Data.Object[name].(string)
+		}
+		return text
 	}
-	if e.Type == "charge.refunded" && !r.IsRefundedInFull {
-		return nil
+	switch {
+	case event.Account != "":
+		return "", ignored("it belongs to a connected account")
+	case field("object") == "customer":
+		return field("id"), nil
+	case field("customer") != "":
+		return field("customer"), nil
+	case field("payment_intent") != "": // A dispute names only its payment.
+		payment, err := h.stripe.V1PaymentIntents.Retrieve(ctx, field("payment_intent"), nil)
+		if err != nil {
+			return "", fmt.Errorf("read the payment: %w", err)
+		}
+		if payment.Customer != nil {
+			return payment.Customer.ID, nil
+		}
 	}
-	p, err := h.stripe.fetchPayment(ctx, r.PaymentID)
-	if err != nil || p.Metadata.Units == 0 {
-		return err
-	}
-	wonDispute := p.ID + "-won"
-	switch e.Type {
-	case "charge.dispute.funds_reinstated":
-		return h.topUp(ctx, p, wonDispute)
-	case "charge.refunded":
-		return errors.Join(h.revoke(ctx, p, p.ID), h.revoke(ctx, p, wonDispute))
-	}
-	return h.revoke(ctx, p, p.ID)
+	return "", ignored("its object has no customer")
 }
 
-// revoke takes back the top-up with a reference. The event that adds it may still be on its way,
-// and has no effect after the top-up here.
-func (h *handler) revoke(ctx context.Context, p payment, reference string) error {
-	if err := h.topUp(ctx, p, reference); err != nil {
-		return err
-	}
-	_, err := h.keys.RevokeTopUp(ctx, "balance", p.Customer, reference)
-	return err
-}
-
-// topUp adds the units of a payment, unless they were added with this reference before.
-func (h *handler) topUp(ctx context.Context, p payment, reference string) error {
-	if p.Customer == "" {
-		return fmt.Errorf("the payment %s has no customer", p.ID)
-	}
-	options := edge.TopUpOptions{Reference: reference}
-	_, err := h.keys.TopUpWith(ctx, "balance", p.Customer, p.Metadata.Units, options)
-	return err
+// followCustomer makes a customer's plan, period and balance agree with Stripe. It is safe to call at any time, for example also when
+// the customer returns from the checkout.
+func (h *handler) followCustomer(ctx context.Context, log *slog.Logger, customer string) error {
+	return errors.Join(h.followSubscriptions(ctx, log, customer), h.followPayments(ctx, log, customer))
 }

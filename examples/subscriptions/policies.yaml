@@ -8,3 +8,9 @@ policies:
     journal: true
     plans: { pro: { limit: 1000 }, team: { limit: 5000 } }
   balance: { limit: 0, period: never }
+  exports:
+    limit: 1
+    period: month
+    billingPeriods: true
+    plansFrom: tokens
+    plans: { pro: { limit: 20 }, team: { limit: 500 } }

@@ -5,10 +5,10 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"io"
 	"maps"
 	"net/http"
 	"slices"
-	"strconv"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -20,21 +20,14 @@ import (
 )
 
 const (
-	day = 24 * time.Hour
 	// maxDelay is how long Stripe tries to deliver an event.
 	maxDelay = 3 * day
-
-	// These are the limits in policies.yaml.
-	freeLimit, proLimit, teamLimit = 100, 1000, 5000
 	// quotaOfTheYear is the sum of the customer's quotas: a free month before the subscription and one after it, a trial and two
 	// months of the plan pro, and ten months of the plan team.
 	quotaOfTheYear = 2*freeLimit + 3*proLimit + 10*teamLimit
+	// boughtInTheYear is the number of units that the customer keeps of all purchases.
+	boughtInTheYear = 13000
 )
-
-// date returns the afternoon of a day of the year in which virtual time begins. The month 13 is the next January.
-func date(month time.Month, day int) time.Time {
-	return time.Date(2000, month, day, 15, 0, 0, 0, time.UTC)
-}
 
 // subscriptionEnd is when the customer's cancellation takes effect.
 var subscriptionEnd = date(13, 24)
@@ -46,75 +39,71 @@ type standing struct {
 	boughtUnits            int64
 }
 
-// eventsOfTheYear returns the customer's events in order, and their payments.
-func eventsOfTheYear() (events []providerEvent, api paymentsAPI) {
-	update := func(at time.Time, status, plan string, month time.Month) providerEvent {
-		return subscriptionEvent(at, "updated", status, plan, date(month, 24), date(month+1, 24))
-	}
-	api = paymentsAPI{}
-	pay := func(at time.Time, id string, units int) providerEvent {
-		api[id] = object{"id": id, "customer": customer, "metadata": object{}}
-		if units > 0 {
-			api[id]["metadata"] = object{"units": strconv.Itoa(units)}
-		}
-		return providerEvent{at, "payment_intent.succeeded", api[id]}
-	}
-	dispute := func(at time.Time, kind, paymentID string) providerEvent {
-		return providerEvent{at, "charge.dispute." + kind, object{"id": "dp_" + paymentID, "payment_intent": paymentID}}
-	}
-	refund := func(at time.Time, paymentID string, isFull bool) providerEvent {
-		return providerEvent{at, "charge.refunded", object{"id": "ch_" + paymentID, "payment_intent": paymentID, "refunded": isFull}}
-	}
-	cancellation := update(subscriptionEnd.Add(-day), "active", "team", 12)
-	cancellation.object["cancel_at_period_end"] = true
-
-	events = []providerEvent{
-		subscriptionEvent(date(1, 10), "created", "trialing", "pro", date(1, 10), date(1, 24)),
-		pay(date(1, 17), "pi_trial", 4000), refund(date(1, 18), "pi_trial", false),
-		pay(date(3, 1), "pi_mistake", 500), refund(date(3, 2), "pi_mistake", true),
-		update(date(4, 9), "active", "pro", 3), // The customer has a new card.
-		update(date(4, 10), "active", "team", 3),
-		pay(date(6, 5), "pi_stolen", 3000), dispute(date(6, 6), "funds_withdrawn", "pi_stolen"),
-		update(date(7, 24).Add(2*time.Hour), "past_due", "team", 7), update(date(7, 26), "active", "team", 7),
-		pay(date(9, 1), "pi_invoice", 0), dispute(date(9, 2), "funds_withdrawn", "pi_invoice"),
-		pay(date(10, 3), "pi_won", 9000), dispute(date(10, 4), "funds_withdrawn", "pi_won"),
-		dispute(date(10, 5), "funds_reinstated", "pi_won"),
-		pay(date(11, 3), "pi_goodwill", 700), dispute(date(11, 4), "funds_withdrawn", "pi_goodwill"),
-		dispute(date(11, 5), "funds_reinstated", "pi_goodwill"), refund(date(11, 6), "pi_goodwill", true),
-		cancellation, subscriptionEvent(subscriptionEnd, "deleted", "canceled", "team", date(12, 24), subscriptionEnd),
-	}
-	for month := time.January; month <= time.December; month++ {
-		plan := "team"
-		if month < time.April {
-			plan = "pro"
-		}
-		events = append(events, update(date(month, 24), "active", plan, month))
-	}
-	slices.SortFunc(events, func(a, b providerEvent) int { return a.at.Compare(b.at) })
-	return events, api
+// A change is something that happens at Stripe. apply makes it, and returns its event.
+type change struct {
+	at    time.Time
+	apply func(*account) event
 }
 
-// A step is the delivery of an event, or only a visit of the customer if event is -1.
+// changesOfTheYear returns what happens to the customer, in order.
+func changesOfTheYear() []change {
+	const id = "sub_1"
+	update := func(at time.Time, fields object) change {
+		return change{at, func(a *account) event { return a.update(id, fields) }}
+	}
+	pay := func(at time.Time, id, units string) change {
+		return change{at, func(a *account) event { return a.pay(id, units) }}
+	}
+	refund := func(at time.Time, id string, cents int) change {
+		return change{at, func(a *account) event { return a.refund(id, cents) }}
+	}
+	dispute := func(at time.Time, id, status string) change {
+		return change{at, func(a *account) event { return a.dispute(id, status, price) }}
+	}
+	all := []change{
+		{date(1, 10), func(a *account) event { return a.subscribe(id, "trialing", date(1, 24), "pro") }},
+		pay(date(1, 17), "pi_trial", "5000"), refund(date(1, 18), "pi_trial", price/5),
+		pay(date(3, 1), "pi_mistake", "500"), refund(date(3, 2), "pi_mistake", price),
+		update(date(4, 9), nil), // The customer has a new card.
+		{date(4, 10), func(a *account) event { return a.changePlan(id, "team") }},
+		pay(date(6, 5), "pi_stolen", "3000"), dispute(date(6, 6), "pi_stolen", "needs_response"),
+		update(date(7, 24).Add(2*time.Hour), object{"status": "past_due"}), update(date(7, 26), object{"status": "active"}),
+		pay(date(9, 1), "pi_invoice", ""), dispute(date(9, 2), "pi_invoice", "needs_response"),
+		pay(date(10, 3), "pi_won", "9000"), dispute(date(10, 4), "pi_won", "needs_response"), dispute(date(10, 5), "pi_won", "won"),
+		pay(date(11, 3), "pi_goodwill", "700"), dispute(date(11, 4), "pi_goodwill", "needs_response"),
+		dispute(date(11, 5), "pi_goodwill", "won"), refund(date(11, 6), "pi_goodwill", price),
+		update(subscriptionEnd.Add(-day), object{"cancel_at_period_end": true}),
+		{subscriptionEnd, func(a *account) event { return a.cancel(id) }},
+	}
+	for month := time.January; month <= time.December; month++ {
+		all = append(all, change{date(month, 24), func(a *account) event { return a.renew(id, date(month+1, 24)) }})
+	}
+	slices.SortFunc(all, func(a, b change) int { return a.at.Compare(b.at) })
+	return all
+}
+
+// A step is the change with an index, the delivery of its event, or only a visit of the customer if the index is -1.
 type step struct {
-	at    time.Time
-	event int
+	at         time.Time
+	change     int
+	isDelivery bool
 }
 
 // A year is the outcome of the customer's events and requests.
 type year struct {
-	// standings has the standing after the first n events, for each n at which exactly those events had arrived.
+	// standings has the standing after the first n changes, for each n at which an event has arrived.
 	standings map[int]standing
 	// fromQuota and fromBalance are the customer's own books: how many admitted units each has paid for.
 	fromQuota, fromBalance int64
 }
 
-// TestYear delivers a year of one customer's events promptly, and then late, twice and out of order. Whenever the events so far have
-// arrived, the customer must stand as after a prompt delivery. The customer uses all the quota that it can get.
+// TestYear delivers a year of one customer's events promptly, and then late, twice and out of order. Whenever any event has
+// arrived, the customer must stand as after a prompt delivery of all events so far. The customer uses all the quota that it can get.
 func TestYear(t *testing.T) {
 	t.Parallel()
-	events, api := eventsOfTheYear()
-	prompt := runYear(t, events, api, func(int) []time.Duration { return []time.Duration{time.Second} })
-	last := standing{"", date(12, 24).Unix(), subscriptionEnd.Unix(), 13000}
+	events := changesOfTheYear()
+	prompt := runYear(t, events, func(int) []time.Duration { return []time.Duration{time.Second} })
+	last := standing{"", date(12, 24).Unix(), subscriptionEnd.Unix(), boughtInTheYear}
 	if got := prompt.standings[len(events)]; got != last || prompt.fromQuota != quotaOfTheYear || prompt.fromBalance == 0 {
 		t.Fatalf("a prompt delivery ends with %+v, %d units of quota and %d units spent, want %+v, %d and some units",
 			got, prompt.fromQuota, prompt.fromBalance, last, quotaOfTheYear)
@@ -139,7 +128,7 @@ func TestYear(t *testing.T) {
 		}, 0},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			late := runYear(t, events, api, tt.delays)
+			late := runYear(t, events, tt.delays)
 			for n, got := range late.standings {
 				if got != prompt.standings[n] {
 					t.Errorf("after %d events, the customer has %+v, and after a prompt delivery %+v", n, got, prompt.standings[n])
@@ -153,7 +142,7 @@ func TestYear(t *testing.T) {
 }
 
 // reversingDelays returns the delays of the event i, so that events within two days of each other arrive in reverse order, and then again.
-func reversingDelays(events []providerEvent, i int) []time.Duration {
+func reversingDelays(events []change, i int) []time.Duration {
 	last := i
 	for last+1 < len(events) && events[last+1].at.Sub(events[i].at) <= 2*day {
 		last++
@@ -164,62 +153,38 @@ func reversingDelays(events []providerEvent, i int) []time.Duration {
 
 // runYear delivers each event once after each of its delays. The leader is killed during each step. Between the steps all nodes are
 // down, because virtual time passes slowly while their timers run.
-func runYear(t *testing.T, events []providerEvent, api paymentsAPI, delays func(event int) []time.Duration) (y year) {
-	steps := []step{{date(1, 5), -1}, {subscriptionEnd.Add(time.Hour), -1}}
+func runYear(t *testing.T, events []change, delays func(event int) []time.Duration) (y year) {
+	steps := []step{{at: date(1, 5), change: -1}, {at: subscriptionEnd.Add(time.Hour), change: -1}}
 	for i, e := range events {
+		steps = append(steps, step{e.at, i, false})
 		for _, delay := range delays(i) {
-			steps = append(steps, step{e.at.Add(delay), i})
+			steps = append(steps, step{e.at.Add(delay), i, true})
 		}
 	}
 	slices.SortStableFunc(steps, func(a, b step) int { return a.at.Compare(b.at) })
 
 	y.standings = make(map[int]standing)
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, policies, servertest.WithNodes(3), servertest.WithJournal())
-		hasArrived := make([]bool, len(events)+1)
+		c, provider := servertest.NewCluster(t, policies, servertest.WithNodes(3), servertest.WithJournal()), &account{}
+		var sent []event
 		for _, s := range steps {
+			if s.change >= 0 && !s.isDelivery {
+				provider.now = s.at
+				sent = append(sent, events[s.change].apply(provider))
+				continue
+			}
 			skipTo(c, s.at)
 			e := openEdge(t, c)
-			if s.event >= 0 {
-				whileLeaderIsKilled(c, func() { deliverUntilAccepted(t, events[s.event], newHandler(e.Keys(), api)) })
-				hasArrived[s.event] = true
+			if s.isDelivery {
+				whileLeaderIsKilled(c, func() { deliverUntilAccepted(t, sent[s.change], newHandler(e.Keys(), provider, io.Discard)) })
+				y.standings[len(sent)] = readStanding(t, e.Keys())
 			}
 			whileLeaderIsKilled(c, func() { y.useUpQuota(t, e.Limiter("tokens")) })
-			if n := slices.Index(hasArrived, false); !slices.Contains(hasArrived[n:], true) && time.Now().Before(timeOf(events, n)) {
-				y.standings[n] = readStanding(t, e.Keys())
-			}
 			e.Close()
 		}
 		y.checkJournal(t, c)
 	})
 	return y
-}
-
-// timeOf returns the time of the event i, or a time after the end of the test if there is no such event.
-func timeOf(events []providerEvent, i int) time.Time {
-	if i < len(events) {
-		return events[i].at
-	}
-	return subscriptionEnd.AddDate(1, 0, 0)
-}
-
-// skipTo lets the time until at pass while the nodes are down, and waits until the cluster's clock has caught up. It starts the
-// nodes every few days, because after more than a week they would not follow their wall clocks.
-func skipTo(c *servertest.Cluster, at time.Time) {
-	const maxDowntime = 6 * day
-	if time.Until(at) > maxDowntime {
-		skipTo(c, at.Add(-maxDowntime))
-	}
-	for _, n := range c.Nodes {
-		n.Kill()
-	}
-	time.Sleep(time.Until(at))
-	for _, n := range c.Nodes {
-		n.Start()
-	}
-	for c.Now().Before(at) {
-		time.Sleep(time.Second)
-	}
 }
 
 // openEdge returns a client that waits for a new leader, so that it learns the outcome of every request.
@@ -242,14 +207,14 @@ func whileLeaderIsKilled(c *servertest.Cluster, work func()) {
 	leader.Start()
 }
 
-func deliverUntilAccepted(t *testing.T, e providerEvent, h *handler) {
+func deliverUntilAccepted(t *testing.T, e event, h *handler) {
 	for range 10 {
 		if e.deliver(h) == http.StatusOK {
 			return
 		}
 		time.Sleep(time.Second)
 	}
-	t.Errorf("the handler does not accept %s of %v", e.kind, e.at)
+	t.Errorf("the handler does not accept %s at %v", e["type"], time.Now())
 }
 
 // useUpQuota makes requests until the balance has to pay or a request is denied, and adds the admitted ones to the books.
@@ -297,13 +262,14 @@ func (y *year) checkJournal(t *testing.T, c *servertest.Cluster) {
 		if err := json.Unmarshal([]byte(text), &line); err != nil {
 			t.Fatalf("%s: %v", text, err)
 		}
+		if line.Kind == "revoke" { // How often a top-up is replaced depends on the delays.
+			line.Kind = "topup"
+		}
 		if line.Amount != 0 {
 			sums[line.Policy+" "+line.Kind] += line.Amount
 		}
 	}
-	want := map[string]int64{
-		"tokens charge": -y.fromQuota, "balance charge": -y.fromBalance, "balance topup": 27400, "balance revoke": -14400,
-	}
+	want := map[string]int64{"tokens charge": -y.fromQuota, "balance charge": -y.fromBalance, "balance topup": boughtInTheYear}
 	if !maps.Equal(sums, want) {
 		t.Errorf("the journal adds up to %v, want %v", sums, want)
 	}

@@ -88,7 +88,7 @@ var mayImport = map[string]string{
 	"server/rpc": domainAndAPI + " " + callBasics + " server/batch server/guard server/service server/route server/monitor " +
 		"transport/callstream internal/security/pki server/internal/rpclimit",
 	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard " +
-		"server/batch server/service internal/security/preauth",
+		"server/batch server/catalog server/service internal/security/preauth",
 	"server/console": domainAndAPI + " internal/security/access server/guard server/service server/internal " +
 		"server/monitor internal/health internal/capacity",
 	"server/envoy": domain + " internal/security/access api/envoyv1 edge fsm server/admission server/decide " +

@@ -2,10 +2,13 @@ package cli
 
 import (
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"path/filepath"
 	"runtime"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
 )
@@ -110,11 +113,23 @@ var productionRuns = map[string]struct {
 }
 
 // sendPayment sends a signed event to examples/subscriptions, and shows the customer's balance.
-const sendPayment = `now=$(date +%s) event='{"type": "payment_intent.succeeded",
-	"data": {"object": {"id": "pi_1", "customer": "acme", "metadata": {"units": "500"}}}}'
+const sendPayment = `now=$(date +%s) event='{"object": "event", "data": {"object": {"customer": "acme"}}}'
 signature=$(printf %s "$now.$event" | openssl dgst -sha256 -hmac whsec_test | sed 's/.* //')
 curl -sf -H "Stripe-Signature: t=$now,v1=$signature" -d "$event" http://127.0.0.1:8080/stripe
 tkcoord key get balance acme -o json | grep topped_up`
+
+// startStripe starts a stand-in for Stripe's API, at which the customer acme has one payment and no subscription. It returns its URL.
+func startStripe(t *testing.T) string {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		payment := ""
+		if r.URL.Path == "/v1/payment_intents" {
+			payment = fmt.Sprintf(`{"id": "pi_1", "status": "succeeded", "created": %d, "metadata": {"units": "500"}}`, time.Now().Unix())
+		}
+		fmt.Fprintf(w, `{"object": "list", "data": [%s]}`, payment)
+	}))
+	t.Cleanup(server.Close)
+	return server.URL
+}
 
 // Each Go program of examples/ runs unchanged against the cluster of the production tutorial, with a token.
 func TestExamplesInProduction(t *testing.T) {
@@ -147,6 +162,7 @@ func TestExamplesInProduction(t *testing.T) {
 		credentials := "TKCOORD_TLS_CA=tls/ca.pem TKCOORD_TOKEN_FILE=shop.token "
 		if name == "subscriptions" {
 			credentials += "TKCOORD_TOKEN_FILE=billing.token STRIPE_API_KEY=sk_test STRIPE_WEBHOOK_SECRET=whsec_test "
+			credentials += "STRIPE_API_URL=" + startStripe(t) + " "
 		}
 		command, want := shellBlock(credentials+run.command), outputBlock(run.output)
 		if run.isServer {
