@@ -219,6 +219,14 @@ func TestSchedule(t *testing.T) {
 	}
 }
 
+// A longer -time makes room for the first run of a slow suite, and a run that hangs still prints its goroutines.
+func TestTimeoutOfTheFirstRun(t *testing.T) {
+	s := &schedule{deadline: time.Now().Add(40 * time.Minute)}
+	if got := s.timeoutOf(&record{}); got < 20*time.Minute || got > 30*time.Minute {
+		t.Errorf("with 40 minutes left, the first run has %v, want most of them", got)
+	}
+}
+
 // A run that the deadline has stopped is harmless only if it is neither the first one nor much longer than the others.
 func TestRunThatIsCutShort(t *testing.T) {
 	for _, tt := range []struct {

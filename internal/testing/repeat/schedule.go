@@ -140,12 +140,13 @@ func (r *record) precedes(other *record) bool {
 func (r *record) meanDuration() time.Duration { return r.spent / time.Duration(max(1, r.completed)) }
 
 // timeoutOf returns the duration after which a run of r counts as hanging. The first run gets the default
-// of `go test`, and later runs get less.
+// of `go test`, or three quarters of the remaining time if that is longer, because the load makes a suite
+// about four times as slow. Later runs get twice the mean duration and two minutes.
 func (s *schedule) timeoutOf(r *record) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if r.completed == 0 {
-		return 10 * time.Minute
+		return max(10*time.Minute, time.Until(s.deadline)*3/4)
 	}
 	return 2*time.Minute + 2*r.meanDuration()
 }
