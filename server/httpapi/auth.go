@@ -1,10 +1,12 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"net/http"
 	"net/url"
+	"path"
 	"slices"
 	"strconv"
 	"strings"
@@ -53,12 +55,20 @@ type authRule struct {
 	deny int64
 }
 
-// parseAuthRule parses a rule such as "header=X-Api-Key,cost=5".
+// escapedRuleOf returns the last segment of the path of r, as the proxy has sent it.
+func escapedRuleOf(r *http.Request) string {
+	// If the path has a byte that should have been escaped, EscapedPath encodes the decoded path anew, and leaves its commas unescaped.
+	return path.Base(cmp.Or(r.URL.RawPath, r.URL.EscapedPath()))
+}
+
+// parseAuthRule parses a rule such as "header=X-Api-Key,cost=5". It decodes each value only after it has split the text, so that an
+// escaped comma in a value, which may come from an end user, never begins another field.
 func parseAuthRule(text string) (authRule, error) {
 	rule := authRule{hops: 1, ipv6Prefix: int64(clientip.Default().IPv6Prefix), cost: 1, deny: http.StatusTooManyRequests}
 	seen := make(map[string]bool, 4)
 	for i, field := range strings.Split(text, ",") {
-		name, value, _ := strings.Cut(field, "=")
+		name, escaped, _ := strings.Cut(field, "=")
+		value, _ := url.PathUnescape(escaped) // The server has already refused a path with an invalid escape.
 		number := func(to *int64, least, most int64) bool {
 			n, err := strconv.ParseInt(value, 10, 64)
 			*to = n
@@ -96,7 +106,7 @@ func parseAuthRule(text string) (authRule, error) {
 		if !valid || !isInPlace {
 			return rule, invalidf("rule: got %.64q, want ip, header=NAME or key=KEY, then any of cost=N, deny=STATUS and plan=NAME. "+
 				"preflight=POLICY may follow header, and hops=N and ipv6=BITS may follow ip or preflight. "+
-				"The header must not be Authorization or X-Forwarded-For", field)
+				"The header must not be Authorization or X-Forwarded-For. Escape only the values", field)
 		}
 		seen[name] = true
 	}
@@ -165,7 +175,8 @@ func screenForwardAuth(r *http.Request) (guard.HTTPHeaders, *Problem) {
 
 type authInput struct {
 	Policy string `path:"policy" minLength:"1" example:"api" doc:"The name of the policy."`
-	Rule   string `path:"rule" example:"ip,cost=2" doc:"ip, header=NAME or key=KEY, then any of cost, deny, plan, preflight, hops, ipv6."`
+	// Rule only documents the parameter, because it has been decoded as a whole; see escapedRuleOf.
+	Rule string `path:"rule" example:"ip" doc:"ip, header=NAME or key=KEY, then any of cost, deny, plan, preflight, hops, ipv6."`
 	// ForwardedFor only documents the header, which may have several lines.
 	ForwardedFor string `header:"X-Forwarded-For" required:"true" minLength:"1" example:"192.0.2.1" doc:"Ends with the client's address."`
 }
@@ -195,7 +206,7 @@ func addForwardAuthMethods(mux *http.ServeMux) {
 }
 
 func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*authResponse, error) {
-	rule, err := parseAuthRule(in.Rule)
+	rule, err := parseAuthRule(escapedRuleOf(httpRequestIn(ctx)))
 	if err != nil {
 		return nil, err
 	}

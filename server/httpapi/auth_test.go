@@ -167,3 +167,19 @@ func TestChangeOfAnAddressWarns(t *testing.T) {
 		c.with("X-Forwarded-For: 2001:db8::5").get("/v1/auth/api/ip").wantRefusal(429, "BLOCKED")
 	})
 }
+
+// A proxy or an application may build the rule from a user's name, which it escapes.
+func TestEscapedValueStaysOneValue(t *testing.T) {
+	run(t, func(c client) {
+		proxy := c.with("X-Forwarded-For: 192.0.2.1")
+		for escaped, key := range map[string]string{
+			"bob%2Cplan%3Dpro": "bob,plan=pro", "eve%2cplan=pro": "eve,plan=pro", "a%252Cplan=pro": "a%2Cplan=pro",
+			"a%2Fb+c%20d": "a/b+c d", "100%25": "100%",
+		} {
+			proxy.get("/v1/auth/api/key="+escaped+",cost=2").want(200).wantHeader("RateLimit-Limit", "10")
+			c.wantRemaining(key, 8)
+		}
+		proxy.get("/v1/auth/api/key=ann,plan=%70ro").want(200).wantHeader("RateLimit-Limit", "20")
+		proxy.get("/v1/auth/api/key%3Dann%2Cplan%3Dpro").wantDetail(422, "Escape only the values")
+	})
+}
