@@ -14,10 +14,19 @@ def drop_nulls(value):
     return [drop_nulls(item) for item in value] if isinstance(value, list) else value
 
 
+def spoil_numeric_keys(value):
+    """Makes each key that is a whole number invalid. A node accepts it, although the schemas do not."""
+    if isinstance(value, dict) and type(value.get("key")) in (int, float):
+        value["key"] = 0.5
+    for item in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
+        spoil_numeric_keys(item)
+
+
 @schemathesis.hook
 def before_call(ctx, case, kwargs):
     if isinstance(case.body, dict) and drop_nulls(case.body) != case.body:
         case.body = drop_nulls(case.body)
+    spoil_numeric_keys(case.body)
     for part in (case.body, case.query, case.path_parameters):
         name = part.get("policy") if isinstance(part, dict) else None
         if isinstance(name, str) and name:

@@ -19,6 +19,7 @@ type boundField struct {
 	// null:"refuse". The tag marks an amount for which an absent field selects another amount, because JavaScript
 	// encodes NaN as null.
 	acceptsNull bool
+	isOptional  bool
 }
 
 // boundFields caches the result of fieldsOf for each type.
@@ -35,7 +36,8 @@ func fieldsOf(t reflect.Type) []boundField {
 		if name == "" {
 			continue
 		}
-		field := boundField{name: name, index: f.Index, acceptsNull: options == "omitempty" && f.Tag.Get("null") != "refuse"}
+		field := boundField{name: name, index: f.Index, isOptional: options == "omitempty"}
+		field.acceptsNull = field.isOptional && f.Tag.Get("null") != "refuse"
 		if text := f.Tag.Get("default"); text != "" {
 			field.fallback = json.Number(text)
 		}
@@ -45,19 +47,25 @@ func fieldsOf(t reflect.Type) []boundField {
 	return fields
 }
 
+// A selfBinder is a value that has several forms in JSON. Its schema accepts any value, so its method does the validation.
+type selfBinder interface {
+	// bind stores a result of parseStrictly in the receiver, or says which forms are valid.
+	bind(value any) *Violation
+}
+
 // bind stores a result of parseStrictly in target, and gives absent fields their defaults. The value must be valid under the
 // schema of target's type. bind then fails only for:
 //   - a name that is not in snake_case, which the validation has matched with a field of another spelling;
 //   - a null that must not stand for an absent field, which the validation lets pass;
-//   - an invalid chargeTime, whose schema accepts any value;
+//   - an invalid value of a selfBinder;
 //   - a number that JSON Schema counts as an integer although it is not written as one, because it may have been rounded.
 func bind(target reflect.Value, value any) *Violation {
 	if target.Kind() == reflect.Pointer {
 		target.Set(reflect.New(target.Type().Elem()))
 		target = target.Elem()
 	}
-	if target.Type() == reflect.TypeFor[chargeTime]() {
-		return target.Addr().Interface().(*chargeTime).bind(value)
+	if binder, ok := reflect.TypeAssert[selfBinder](target.Addr()); ok {
+		return binder.bind(value)
 	}
 	switch value := value.(type) {
 	case map[string]any:
@@ -122,7 +130,7 @@ func bindObject(target reflect.Value, object map[string]any) *Violation {
 	for _, f := range fieldsOf(target.Type()) {
 		value, isPresent := object[f.name]
 		if isNull := isPresent && value == nil; isNull && !f.acceptsNull {
-			return &Violation{Location: "." + f.name, Message: "expected a value instead of null"}
+			return &Violation{Location: "." + f.name, Message: f.describeRefusedNull()}
 		}
 		if value == nil {
 			value = f.fallback
@@ -135,6 +143,18 @@ func bindObject(target reflect.Value, object map[string]any) *Violation {
 		}
 	}
 	return nil
+}
+
+// describeRefusedNull returns the message for a null that the field does not accept.
+func (f *boundField) describeRefusedNull() string {
+	const message = "expected a value instead of null"
+	switch {
+	case f.fallback != nil:
+		return fmt.Sprintf("%s: omit the field to get the default of %v", message, f.fallback)
+	case f.isOptional:
+		return message + ": omit the field if it has no value"
+	}
+	return message
 }
 
 func bindNumber(target reflect.Value, number json.Number) *Violation {

@@ -8,21 +8,14 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/policy/strategy"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
-// A PlanSubject is a key together with the plan that its requests name.
-type PlanSubject struct {
-	jsonv1.Subject
-	Plan string `json:"plan,omitempty" doc:"One of the policy's plans. It sets the key's limit, unless the key's record does."`
-}
-
 // A Part is the cost of a request under one policy.
 type Part struct {
-	PlanSubject
+	ChargedSubject
 	Cost int64 `json:"cost,omitempty" minimum:"1" maximum:"9007199254740991" default:"1" null:"refuse" doc:"The units to charge."`
 }
 
@@ -109,14 +102,9 @@ func (w Waiting) toOptions() decide.WaitOptions {
 	return decide.WaitOptions{WaitMs: w.WaitMs, PollMs: w.PollMs, Arrival: w.ArrivalUs}
 }
 
-// toPart returns the part that charges cost to the subject.
-func (s *PlanSubject) toPart(cost int64) fsm.Part {
-	return fsm.Part{Policy: s.Policy, Key: s.Key, Cost: cost, Requested: policy.Requested{Plan: s.Plan}}
-}
-
 // A DebitRequest is the body of a debit.
 type DebitRequest struct {
-	PlanSubject
+	ChargedSubject
 	Cost int64 `json:"cost" minimum:"1" maximum:"9007199254740991" example:"1500" doc:"The units that have been used."`
 }
 
@@ -186,14 +174,16 @@ func verdictOf(r *decide.Request, res *decide.Result) (strategy.StackDecision, e
 func (s *Server) describeCheck(stack *Stack, v strategy.StackDecision, res *decide.Result) jsonv1.CheckResponse {
 	var subjects []jsonv1.Subject
 	if len(stack.Also) > 0 { // Only the response for a stack names the parts.
-		subjects = append([]jsonv1.Subject{stack.Subject}, convertAll(stack.Also, func(p Part) jsonv1.Subject { return p.Subject })...)
+		for i := range 1 + len(stack.Also) {
+			subjects = append(subjects, stack.partAt(i).toSubject())
+		}
 	}
 	out := jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))
 	out.Wait = jsonv1.WaitStatusOf(res.WaitStatus)
 	return out
 }
 
-func (s *Server) peek(ctx context.Context, in *request[PlanSubject]) (*response[jsonv1.Decision], error) {
+func (s *Server) peek(ctx context.Context, in *request[ChargedSubject]) (*response[jsonv1.Decision], error) {
 	return s.decideOne(ctx, tkcoordv1.Charges_Charge_FullMethodName, fsm.Charge{Parts: []fsm.Part{in.body.toPart(1)}, Mode: fsm.ModeTest})
 }
 

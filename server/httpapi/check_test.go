@@ -33,7 +33,6 @@ func TestDecisions(t *testing.T) {
 		c.post("/v1/check", `{"policy": "api", "key": "bob", "cost": 11}`).wantDenied(`reason="TOO_LARGE"`, "retry_after_ms=0")
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", "limit=20", "remaining=9")
 		c.post("/v1/peek", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", "remaining=9")
-		c.post("/v1/check", `{"policy": "api", "key": ""}`).want(200, "remaining=9")
 
 		const stack = `{"policy": "api", "key": "eve", "also": [{"policy": "smooth", "key": "all", "cost": 2}]}`
 		c.post("/v1/check", stack).want(200, "allowed=true", "parts.0.remaining=9", `parts.1.key="all"`, "parts.1.remaining=0")

@@ -19,6 +19,7 @@ func (s *Server) newDocument() *huma.OpenAPI {
 	for name, schema := range schemas {
 		for _, property := range schema.Properties {
 			property.Nullable = false // Responses have no null, and no request needs one.
+			describeChargedKey(property)
 			if property.Default != nil {
 				// Some generators take a field with a default for a required one.
 				property.Description += fmt.Sprintf(" The default is %v.", property.Default)

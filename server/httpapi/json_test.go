@@ -24,6 +24,7 @@ func FuzzDecodeBody(f *testing.F) {
 		`{"costs": [0, 1]}`, `{"cost": 0}`, `{"costs": [null]}`, `{"id": "x"}`, `{"policy": "p", "key": "k", "also": [null]}`, `null`, `[]`,
 		`{"policy": "p", "key": "k", "key": "j"}`, `{"policy": "p", "Key": "k"}`, `{"policy": "", "key": "k"}`, `{"policy": "p", "key": 1}`,
 		`{"policy": "p", "key": "\ud800\u0041"}`, "{\"policy\": \"p\", \"key\": \"\xff\"}", "{\"policy\": \"p\", \"key\": \"\t\"}",
+		`{"policy": "p", "key": -7, "also": [{"policy": "q", "key": 18446744073709551617}]}`, `{"policy": "p", "key": 1.0}`,
 		`{"policy": "p", "key": "k"} x`, `{"policy": "p", "key": "k",}`, `{"policy": "p", "key": "k", "cost": 01}`,
 		`{"policy": "p", "changes": [{"key": "k", "weight": 1e999}]}`, `{"policy": "p", "key": "k", "weight": 1e999}`,
 	} {
@@ -73,6 +74,14 @@ func (t *chargeTime) UnmarshalJSON(data []byte) error {
 		return nil
 	}
 	return json.Unmarshal(data, &t.ms)
+}
+
+// UnmarshalJSON does the same for chargedKey.bind.
+func (k *chargedKey) UnmarshalJSON(data []byte) error {
+	if json.Unmarshal(data, (*string)(k)) == nil {
+		return nil
+	}
+	return json.Unmarshal(data, (*json.Number)(k))
 }
 
 // scanAndCompare reports whether scan accepts data. If it does, the general decoder must accept data with the same result.
@@ -146,7 +155,7 @@ func valueWithAllFields(registry huma.Registry, s *huma.Schema) any {
 		return 0
 	case s.Minimum != nil:
 		return max(1, *s.Minimum)
-	case s.Type == "": // Only a chargeTime has no type.
+	case s.Type == "": // Only a selfBinder has no type, and each accepts this value.
 		return chargedNow
 	case s.Type == huma.TypeArray:
 		return []any{valueWithAllFields(registry, s.Items)}

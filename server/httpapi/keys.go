@@ -140,6 +140,12 @@ type RefundRequest struct {
 	ChargedAt chargeTime `json:"charged_at_ms,omitempty" doc:"The time in the charge's decision, or now for the current windows."`
 }
 
+// A PlanSubject is a key together with the plan that its requests name.
+type PlanSubject struct {
+	jsonv1.Subject
+	Plan string `json:"plan,omitempty" doc:"One of the policy's plans. It sets the key's limit, unless the key's record does."`
+}
+
 // A chargeTime is the time of a refunded charge. In JSON it is a Unix time in ms, or the string chargedNow.
 type chargeTime struct {
 	ms    int64
@@ -152,7 +158,7 @@ const chargedNow = "now"
 // alternatives. chargeTime.bind checks the value instead.
 func (chargeTime) Schema(huma.Registry) *huma.Schema { return &huma.Schema{} }
 
-// bind stores a result of parseStrictly in t.
+// bind implements selfBinder.
 func (t *chargeTime) bind(value any) *Violation {
 	if number, ok := value.(json.Number); ok {
 		return bindNumber(reflect.ValueOf(&t.ms).Elem(), number)

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
@@ -121,7 +122,11 @@ func TestKeys(t *testing.T) {
 		for _, key := range []string{"", ".", "..", "/", "a/../b", "100%", "a%2Fb", "a b+c&d=e;f", "é", strings.Repeat("long", 100)} {
 			subject := fmt.Sprintf(`{"policy": %q, "key": %q`, policy, key)
 			c.post("/v1/keys/set", subject+`, "limit": 7}`).want(200, "changed=1")
-			c.post("/v1/check", subject+`}`).want(200, "remaining=6")
+			if key == "" { // Only gRPC can charge this key.
+				must(throttlekitv1.NewRateLimiterClient(c.cluster.Conn()).Check(c.ctx, &throttlekitv1.CheckRequest{Policy: policy}))
+			} else {
+				c.post("/v1/check", subject+`}`).want(200, "remaining=6")
+			}
 			c.get("/v1/key?"+url.Values{"policy": {policy}, "key": {key}}.Encode()).want(200, "limit=7", "used=1")
 		}
 	}, testcluster.WithNodes(3))

@@ -149,7 +149,7 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*admi
 	}
 	parts, v := in.body.listParts(), r.Join(res.Decisions)
 	s.setLimitHeaders(ctx, parts[v.Binding].Policy, v.Decision())
-	subjects := convertAll(parts, func(p ReservedPart) jsonv1.Subject { return p.Subject })
+	subjects := convertAll(parts, func(p ReservedPart) jsonv1.Subject { return p.toSubject() })
 	out := jsonv1.ReserveResponse{CheckResponse: jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))}
 	if made := res.Reservation; made != nil {
 		out.ID, out.ExpiresAtMs = made.ID, int64(made.ExpiresAt)

@@ -16,7 +16,7 @@ func (r reply) settlePath() string {
 
 func TestReservationWithPermits(t *testing.T) {
 	run(t, func(c client) {
-		const call = `{"policy": "tokens", "key": "ann", "cost": 20, "permit_ttl_ms": 2000, "also": [{"policy": "deploy", "key": ""}]}`
+		const call = `{"policy": "tokens", "key": "ann", "cost": 20, "permit_ttl_ms": 2000, "also": [{"policy": "deploy", "key": "ann"}]}`
 		made := c.post("/v1/reservations", call)
 		if ttl, _ := strconv.Atoi(made.field("permit_ttl_ms")); ttl < 1800 || ttl >= 2000 {
 			c.t.Errorf("the permits are safe for %d ms, want a little less than 2000", ttl)

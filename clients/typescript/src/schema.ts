@@ -57,7 +57,7 @@ export interface components {
              */
             cost?: number;
             /**
-             * @description Whose usage is counted, such as a customer's ID. It may be any string.
+             * @description Whose usage is counted, such as a customer's ID: non-empty text, or a whole number.
              * @example ann
              */
             key: string;
@@ -108,6 +108,20 @@ export interface components {
             /** @description The id from the list of reservations. */
             id: string;
         };
+        ChargedSubject: {
+            /**
+             * @description Whose usage is counted, such as a customer's ID: non-empty text, or a whole number.
+             * @example ann
+             */
+            key: string;
+            /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
+            plan?: string;
+            /**
+             * @description The name of the policy.
+             * @example api
+             */
+            policy: string;
+        };
         CheckRequest: {
             /** @description Further limits on the same request. All parts are charged, or none. */
             also?: components["schemas"]["Part"][];
@@ -126,7 +140,7 @@ export interface components {
             /** @description True if request_id was never sent before. The check may then skip the log. */
             firstAttempt?: boolean;
             /**
-             * @description Whose usage is counted, such as a customer's ID. It may be any string.
+             * @description Whose usage is counted, such as a customer's ID: non-empty text, or a whole number.
              * @example ann
              */
             key: string;
@@ -271,7 +285,7 @@ export interface components {
              */
             cost: number;
             /**
-             * @description Whose usage is counted, such as a customer's ID. It may be any string.
+             * @description Whose usage is counted, such as a customer's ID: non-empty text, or a whole number.
              * @example ann
              */
             key: string;
@@ -912,7 +926,7 @@ export interface components {
              */
             cost?: number;
             /**
-             * @description Whose usage is counted, such as a customer's ID. It may be any string.
+             * @description Whose usage is counted, such as a customer's ID: non-empty text, or a whole number.
              * @example ann
              */
             key: string | number;
@@ -1042,20 +1056,6 @@ export interface components {
              * @description How long the request waited before its ttl_ms began.
              */
             waitedMs: number;
-        };
-        PlanSubject: {
-            /**
-             * @description Whose usage is counted, such as a customer's ID. It may be any string.
-             * @example ann
-             */
-            key: string;
-            /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
-            plan?: string;
-            /**
-             * @description The name of the policy.
-             * @example api
-             */
-            policy: string;
         };
         PreviousPeriod: {
             /**
@@ -1199,7 +1199,7 @@ export interface components {
             /** @description True if cost is the real cost, such as 1 under a limit on requests. It is charged at once. */
             final?: boolean;
             /**
-             * @description Whose usage is counted, such as a customer's ID. It may be any string.
+             * @description Whose usage is counted, such as a customer's ID: non-empty text, or a whole number.
              * @example ann
              */
             key: string | number;
@@ -1229,7 +1229,7 @@ export interface components {
             /** @description True if cost is the real cost, such as 1 under a limit on requests. It is charged at once. */
             final?: boolean;
             /**
-             * @description Whose usage is counted, such as a customer's ID. It may be any string.
+             * @description Whose usage is counted, such as a customer's ID: non-empty text, or a whole number.
              * @example ann
              */
             key: string;
@@ -1687,6 +1687,7 @@ export type AssumedReleased = components['schemas']['AssumedReleased'];
 export type BatchedCheck = components['schemas']['BatchedCheck'];
 export type BlockKeyRequest = components['schemas']['BlockKeyRequest'];
 export type CancelRequest = components['schemas']['CancelRequest'];
+export type ChargedSubject = components['schemas']['ChargedSubject'];
 export type CheckRequest = components['schemas']['CheckRequest'];
 export type CheckResponse = components['schemas']['CheckResponse'];
 export type CheckResult = components['schemas']['CheckResult'];
@@ -1719,7 +1720,6 @@ export type Part = components['schemas']['Part'];
 export type PartDecision = components['schemas']['PartDecision'];
 export type PauseKeyRequest = components['schemas']['PauseKeyRequest'];
 export type Permit = components['schemas']['Permit'];
-export type PlanSubject = components['schemas']['PlanSubject'];
 export type PreviousPeriod = components['schemas']['PreviousPeriod'];
 export type Problem = components['schemas']['Problem'];
 export type Reason = components['schemas']['Reason'];

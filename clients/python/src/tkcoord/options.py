@@ -7,7 +7,7 @@ class Part(TypedDict):
     cost: NotRequired[int]
     """The units to charge. The default is 1."""
     key: str | int
-    """Whose usage is counted, such as a customer's ID. It may be any string."""
+    """Whose usage is counted, such as a customer's ID: non-empty text, or a whole number."""
     plan: NotRequired[str]
     """One of the policy's plans. It sets the key's limit, unless the key's record does."""
     policy: str
@@ -20,7 +20,7 @@ class ReservedPart(TypedDict):
     final: NotRequired[bool]
     """True if cost is the real cost, such as 1 under a limit on requests. It is charged at once."""
     key: str | int
-    """Whose usage is counted, such as a customer's ID. It may be any string."""
+    """Whose usage is counted, such as a customer's ID: non-empty text, or a whole number."""
     plan: NotRequired[str]
     """One of the policy's plans. It sets the key's limit, unless the key's record does."""
     policy: str

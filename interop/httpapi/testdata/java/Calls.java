@@ -52,8 +52,9 @@ public class Calls {
     want(4L, decisions.check(check, null).getRemaining());
     check.addAlsoItem(new Part().policy("units").key(key).cost(7L));
     want(2, decisions.check(check, key).getParts().size());
-    new ProxiesApi(client).forwardAuth("api", "key=" + key + ",cost=2", "192.0.2.1");
-    want(1L, decisions.peek(new PlanSubject().policy("api").key(key)).getRemaining());
+    new ProxiesApi(client).forwardAuth("api", "ip", "192.0.2.1");
+    decisions.check(new CheckRequest().policy("api").key(key).cost(2L), null);
+    want(1L, decisions.peek(new ChargedSubject().policy("api").key(key)).getRemaining());
     var debit = decisions.debit(new DebitRequest().policy("api").key(key).cost(2L), null);
     want("LIMIT", debit.getReason());
     want("LIMIT", readDenial(decisions, check).getReason());
