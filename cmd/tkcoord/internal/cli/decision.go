@@ -58,7 +58,24 @@ func retryText(reason string, ms int64) string {
 	if strategy.PropertiesOfName(reason).WaitingNeverHelps(ms != 0) {
 		return "never"
 	}
-	return formatDuration(ms)
+	return formatWait(ms)
+}
+
+// formatWait formats the time until an event, such as "1.5s", "2m5s", "3h20m" or "27d9h". From a minute on, it has two units, and is
+// rounded up, so that the event has happened after that time.
+func formatWait(ms int64) string {
+	const second, minute, hour, day = 1000, 60 * 1000, 60 * 60 * 1000, 24 * 60 * 60 * 1000
+	if ms < minute {
+		return formatDuration(ms)
+	}
+	if seconds := (ms + second - 1) / second; seconds < hour/second {
+		return fmt.Sprintf("%dm%ds", seconds/60, seconds%60)
+	}
+	if minutes := (ms + minute - 1) / minute; minutes < day/minute {
+		return fmt.Sprintf("%dh%dm", minutes/60, minutes%60)
+	}
+	hours := (ms + hour - 1) / hour
+	return fmt.Sprintf("%dd%dh", hours/24, hours%24)
 }
 
 // decisionHeader is the table header that matches decisionReport.row.
@@ -67,7 +84,7 @@ var decisionHeader = []any{"ALLOWED", "LIMIT", "REMAINING", "RESET", "RESETS IN"
 func (d *decisionReport) row() []any {
 	retry, resetsIn := "", ""
 	if d.ResetAtMs != 0 {
-		resetsIn = formatDuration(d.ResetAfterMs)
+		resetsIn = formatWait(d.ResetAfterMs)
 	}
 	if !d.Allowed {
 		retry = retryText(d.Reason, d.RetryAfterMs)

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
@@ -300,4 +301,17 @@ func tkcoordAnswered(t *testing.T, args ...string) (r result) {
 		return !strings.Contains(r.stderr, "no answer in")
 	})
 	return r
+}
+
+func TestLongWaitsAreRoundedUp(t *testing.T) {
+	for wait, want := range map[time.Duration]string{
+		1500 * time.Millisecond: "1.5s", 124001 * time.Millisecond: "2m5s", time.Hour - time.Millisecond: "1h0m",
+		200 * time.Minute: "3h20m", 24*time.Hour - time.Second: "1d0h", 656*time.Hour + 118392*time.Millisecond: "27d9h",
+	} {
+		var d decisionReport
+		d.Reason, d.ResetAtMs, d.ResetAfterMs, d.RetryAfterMs = "LIMIT", 1, wait.Milliseconds(), wait.Milliseconds()
+		if row := d.row(); row[4] != want || row[5] != want {
+			t.Errorf("a wait of %v is shown as %v, want %s for the reset and the retry", wait, row, want)
+		}
+	}
 }

@@ -134,7 +134,9 @@ func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) ([]*
 		t.row("KEY", "LIMIT", "FROM", "USED", "REMAINING", "NOW", "NOTE")
 	}
 	out := bufio.NewWriter(s.stdout)
-	return s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
+	listed := 0
+	incomplete, err := s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
+		listed += len(page)
 		for _, status := range page {
 			addRows(new(keyText(jsonv1.KeyStatusOf(status))), &t)
 		}
@@ -142,6 +144,11 @@ func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) ([]*
 		t.rows = t.rows[:0]
 		return cmp.Or(err, flushOutput(out))
 	})
+	listsOnlyRecords := req.Selection == tkcoordv1.KeySelection_KEY_SELECTION_UNSPECIFIED && req.GetPlan() == ""
+	if err == nil && listed == 0 && listsOnlyRecords {
+		fmt.Fprintln(s.stderr, "This list has only keys with a record. Add --all for the keys that are in use.")
+	}
+	return incomplete, err
 }
 
 // addCurrentRow adds the key's limit and its present usage to a list.

@@ -449,3 +449,14 @@ func TestKeysOfADependentPolicy(t *testing.T) {
 		t.Errorf("got %+v, want only eve to be denied", p)
 	}
 }
+
+func TestEmptyKeyListNamesAll(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, dailyLimits("reports 10"))
+	n.startReady()
+	n.wantRemaining("reports", 9)
+	n.operate("key", "list", "reports").wants(t, exitDone, `.*Add --all .*\n`)
+	n.operate("key", "list", "reports", "--all").wants(t, exitDone, "")
+	n.operate("key", "set", "reports", "bob", "--limit", "5").wants(t, exitDone, "")
+	n.operate("key", "list", "reports").wants(t, exitDone, "")
+}

@@ -17,8 +17,9 @@ func newPolicyGetCommand(a *cli) *cobra.Command {
 	var counters, stale bool
 	var version uint64
 	cmd := &cobra.Command{
-		Use:   "get [NAME]...",
-		Short: "Print policies as a file, or with their counters",
+		Use:        "get [NAME]...",
+		Short:      "Print policies as a file, or with their counters",
+		SuggestFor: []string{"list", "ls", "show"},
 		Long: `Print the named policies, or all policies.
 
 By default the output is a YAML policy file in tkcoord's own format, which

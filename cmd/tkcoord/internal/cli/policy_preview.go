@@ -43,7 +43,7 @@ func newPolicyPreviewCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:        "preview -f FILE",
 		Short:      "Show what applying a policy file would change",
-		SuggestFor: []string{"plan", "diff"}, // Terraform and kubectl use these names.
+		SuggestFor: []string{"plan", "diff", "validate"}, // Terraform and kubectl use these names.
 		Long: `Show what applying a policy file would change, and change nothing.
 
 ` + severalFilesHelp + `

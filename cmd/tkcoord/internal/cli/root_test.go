@@ -23,6 +23,8 @@ func TestCommandLines(t *testing.T) {
 			`tkcoord: policy: unknown command "aply": did you mean apply? (see tkcoord policy --help)`},
 		{"with a flag of another command", "policy plan -f p.yaml", exitUsage,
 			`tkcoord: policy: unknown command "plan": did you mean preview? (see tkcoord policy --help)`},
+		{"validate", "policy validate -f p.yaml", exitUsage, `tkcoord: policy: unknown command "validate": did you mean preview? (see`},
+		{"list", "policy list", exitUsage, `tkcoord: policy: unknown command "list": did you mean get? (see`},
 		{"in a group", "recover", exitUsage, `tkcoord: unknown command "recover": did you mean operator recover? (see tkcoord --help)`},
 		{"far from any", "policy xyzzy", exitUsage, `tkcoord: policy: unknown command "xyzzy" (see tkcoord policy --help)`},
 		{"unknown flag", "status --lag", exitUsage, `tkcoord: status: unknown flag: --lag (see tkcoord status --help)`},
