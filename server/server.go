@@ -170,6 +170,10 @@ func (s *Server) Run(ctx context.Context) error {
 	})
 	if s.cfg.Node.IsStandalone {
 		g.Go(func() error { return s.startStandalone(running) })
+		g.Go(func() error {
+			s.followPolicyFile(serving)
+			return nil
+		})
 	}
 	g.Go(func() error { return s.startBackups(running) })
 	if s.api != nil {

@@ -25,6 +25,13 @@ const (
 // policyFileTimeout bounds one attempt to apply the policy file, which may visit all keys.
 const policyFileTimeout = 5 * time.Minute
 
+// These are the occasions on which a node applies its policy file, for its log and for the history of the policies.
+const (
+	atStart   = "at the start"
+	afterEdit = "after an edit"
+	onHangup  = "on SIGHUP"
+)
+
 // startStandalone bootstraps a standalone node if it is new, applies its policy file, and closes s.started. It returns an error if the
 // node refuses the file and has never had policies, because such a node could serve nobody.
 func (s *Server) startStandalone(ctx context.Context) error {
@@ -43,7 +50,7 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	}
 	if err == nil {
 		delay.Reset(maxDelayForPolicies)
-		err = s.applyPolicyFile(ctx, "at the start")
+		err = s.applyPolicyFile(ctx, atStart, service.AnyRevision)
 	}
 	if ctx.Err() != nil {
 		return nil //nolint:nilerr // The node was stopped during its start.
@@ -51,7 +58,7 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	refusal, isRefusal := errors.AsType[*service.RefusedFileError](err)
 	switch {
 	case isRefusal && hasHadPolicies:
-		s.logRefusal(refusal)
+		s.logRefusal(refusal, atStart)
 	case isRefusal:
 		return fmt.Errorf("apply the policy file: %w", err)
 	case err != nil:
@@ -62,32 +69,50 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	return nil
 }
 
-// ReloadPolicies applies Config.PolicyFile again, if there is one, and logs the result. It waits for the node's start.
+// ReloadPolicies applies Config.PolicyFile again at once, if there is one, and logs the result. It waits for the node's start.
 func (s *Server) ReloadPolicies(ctx context.Context) {
-	if s.cfg.PolicyFile == nil || s.WaitReady(ctx) != nil {
-		return
-	}
-	if refusal, ok := errors.AsType[*service.RefusedFileError](s.applyPolicyFile(ctx, "on SIGHUP")); ok && ctx.Err() == nil {
-		s.logRefusal(refusal)
+	if s.cfg.PolicyFile != nil && s.WaitReady(ctx) == nil {
+		s.reloadPolicyFile(ctx, onHangup, service.AnyRevision)
 	}
 }
 
-func (s *Server) applyPolicyFile(ctx context.Context, occasion string) error {
+// followPolicyFile applies each edit of Config.PolicyFile, if there is one, from the node's start until ctx ends.
+func (s *Server) followPolicyFile(ctx context.Context) {
+	if s.cfg.PolicyFile == nil || s.WaitReady(ctx) != nil {
+		return
+	}
+	for {
+		edit, err := s.cfg.PolicyFile.AwaitEdit(ctx)
+		if err != nil {
+			return
+		}
+		s.reloadPolicyFile(ctx, afterEdit, edit)
+	}
+}
+
+// reloadPolicyFile is like applyPolicyFile, but logs a refusal instead of returning it.
+func (s *Server) reloadPolicyFile(ctx context.Context, occasion string, edit service.Revision) {
+	if refusal, ok := errors.AsType[*service.RefusedFileError](s.applyPolicyFile(ctx, occasion, edit)); ok && ctx.Err() == nil {
+		s.logRefusal(refusal, occasion)
+	}
+}
+
+func (s *Server) applyPolicyFile(ctx context.Context, occasion string, edit service.Revision) error {
 	if s.cfg.PolicyFile == nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, policyFileTimeout)
 	defer cancel()
-	isChanged, err := s.services.ApplyPolicyFile(ctx, occasion)
+	isChanged, err := s.services.ApplyPolicyFile(ctx, occasion, edit)
 	if err == nil {
-		s.log.Info("the policy file is in force", "file", s.cfg.PolicyFile.Path, "changed", isChanged)
+		s.log.Info("the policy file is in force", "file", s.cfg.PolicyFile.Path, "occasion", occasion, "changed", isChanged)
 	}
 	return err
 }
 
-func (s *Server) logRefusal(refusal *service.RefusedFileError) {
+func (s *Server) logRefusal(refusal *service.RefusedFileError, occasion string) {
 	s.log.Error("the policy file is refused, and the node keeps its earlier policies",
-		"file", s.cfg.PolicyFile.Path, "err", refusal.Err, "advice", refusal.Advice)
+		"file", s.cfg.PolicyFile.Path, "occasion", occasion, "err", refusal.Err, "advice", refusal.Advice)
 }
 
 // metricsCallers returns the callers that may read the metrics and profiles, or nil if everyone may. The HTTP listener of a cluster is

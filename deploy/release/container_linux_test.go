@@ -309,9 +309,6 @@ func testComposeService(t *testing.T, c *container) {
 	c.wantCheck(token, `"limit":2,"remaining":1,`)
 	c.wantCommandWorks("status", "--token-file", c.root+"/var/lib/tkcoord/operator.token")
 	mustRun(t, "sed", "-i", "s/limit: 2/limit: 5000/", c.root+"/policies/policies.yaml")
-	if err := c.main.Process.Signal(syscall.SIGHUP); err != nil {
-		t.Fatal(err)
-	}
 	waitUntil(t, "the node applies the changed file", func() bool { return strings.Contains(c.check(token), `"limit":5000,`) })
 	c.stop()
 }

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -30,16 +31,95 @@ import (
 type PolicyFile struct {
 	// Path names the file in messages.
 	Path string
-	// Read returns the policies that the file has now. The error says what is wrong with the file.
-	Read func(ctx context.Context) ([]policy.Policy, error)
+	// Read returns the content that the file has now, or an error if the file cannot be read. It must return when ctx ends.
+	Read func(ctx context.Context) (PolicyFileContent, error)
 	// FormatCommand returns the command line that applies the file and forgets the usage of the named policies.
 	FormatCommand func(forgotten []string) string
 
 	// applying is held from a read of the file until the change that depends on that read is committed.
 	applying sync.Mutex
+	// attempted is the revision that the node has last applied or refused. applying guards it.
+	attempted Revision
 	// refusal is why the node's last attempt to apply the file has failed. It is nil if the file has been applied since.
 	refusal atomic.Pointer[RefusedFileError]
 }
+
+// A Revision identifies one state of a PolicyFile. It is a digest of the content, or the text of the error that a read yields.
+type Revision string
+
+// AnyRevision stands for whichever revision a file has.
+const AnyRevision Revision = ""
+
+// PolicyFileContent is the result of one read of a PolicyFile.
+type PolicyFileContent struct {
+	Revision Revision
+	// Parse returns the policies. The error says what is wrong with the file.
+	Parse func() ([]policy.Policy, error)
+}
+
+// read returns the content of the file. If the file cannot be read, the content's Parse returns the reason.
+func (f *PolicyFile) read(ctx context.Context) PolicyFileContent {
+	content, err := f.Read(ctx)
+	if err != nil {
+		return PolicyFileContent{Revision("error: " + err.Error()), func() ([]policy.Policy, error) { return nil, err }}
+	}
+	return content
+}
+
+// policyReadTimeout bounds a read of the policy file, which may be on a mount that hangs.
+const policyReadTimeout = 10 * time.Second
+
+// readInTime is like read, but gives up after policyReadTimeout.
+func (f *PolicyFile) readInTime(ctx context.Context) PolicyFileContent {
+	ctx, cancel := context.WithTimeout(ctx, policyReadTimeout)
+	defer cancel()
+	return f.read(ctx)
+}
+
+// Check returns what is wrong with the file now, or nil.
+func (f *PolicyFile) Check(ctx context.Context) error {
+	_, err := f.readInTime(ctx).Parse()
+	return err
+}
+
+// A revision has settled if this many successive reads, pollInterval apart, have returned it. A program that writes the file, or the
+// files of a directory one after another, may pause for less than the time from the first of those reads to the last.
+const (
+	readsToSettle = 3
+	pollInterval  = time.Second
+)
+
+// AwaitEdit returns the file's revision once it has settled, and differs from the one that the node has last applied or refused.
+// It fails only if ctx ends.
+//
+// It compares contents, because notifications and modification times miss edits on network file systems and behind symbolic links.
+func (f *PolicyFile) AwaitEdit(ctx context.Context) (Revision, error) {
+	var latest Revision
+	for reads := 0; ; {
+		select {
+		case <-ctx.Done():
+			return AnyRevision, ctx.Err()
+		case <-time.After(pollInterval):
+		}
+		// This read has no timeout, so that a mount that hangs blocks only one thread.
+		if revision := f.read(ctx).Revision; revision != latest {
+			latest, reads = revision, 0
+		}
+		reads++
+		if reads >= readsToSettle && !f.wasAttempted(latest) {
+			return latest, nil
+		}
+	}
+}
+
+func (f *PolicyFile) wasAttempted(revision Revision) bool {
+	f.applying.Lock()
+	defer f.applying.Unlock()
+	return f.attempted == revision
+}
+
+// ErrEditSuperseded means that a revision was not applied, because the file has changed again or another caller has been faster.
+var ErrEditSuperseded = errors.New("the edit of the policy file is superseded")
 
 // A RefusedFileError says why a node has not applied its PolicyFile.
 type RefusedFileError struct {
@@ -64,33 +144,40 @@ func (f *PolicyFile) describeRefusal() (problem, advice string) {
 }
 
 // ApplyPolicyFile makes the policies equal to those of Config.PolicyFile, in one change, and reports whether they have differed. The
-// node must be the leader. occasion says why the file is applied, for the history of the policies.
+// node must be the leader. occasion says why the file is applied, for the history of the policies. edit is a result of AwaitEdit, or
+// AnyRevision. If the file no longer has that edit, or the node has already attempted it, the error is ErrEditSuperseded.
 //
 // If the file is invalid, or the change would forget usage, ApplyPolicyFile changes nothing and returns a *RefusedFileError. The node
 // reports that error as a condition until the file is applied.
-func (s *Services) ApplyPolicyFile(ctx context.Context, occasion string) (isChanged bool, err error) {
+func (s *Services) ApplyPolicyFile(ctx context.Context, occasion string, edit Revision) (isChanged bool, err error) {
 	f := s.cfg.PolicyFile
 	f.applying.Lock()
 	defer f.applying.Unlock()
-	isChanged, err = s.Admin.applyFile(ctx, occasion)
+	content := f.readInTime(ctx)
+	if edit != AnyRevision && (edit != content.Revision || edit == f.attempted) {
+		return false, ErrEditSuperseded
+	}
+	f.attempted = content.Revision
+	advice := "correct the file, which the node then applies by itself"
+	wanted, err := content.Parse()
+	if err == nil {
+		advice = "correct the cause, and then edit the file or send the node SIGHUP"
+		isChanged, err = s.Admin.applyFile(ctx, wanted, occasion)
+	}
 	if err == nil {
 		f.refusal.Store(nil)
 		return isChanged, nil
 	}
-	refusal := &RefusedFileError{err, "correct the cause, and send the node SIGHUP"}
+	refusal := &RefusedFileError{err, advice}
 	if effects, ok := errors.AsType[forgetsUsageError](err); ok {
 		refusal.Err = errors.New(effects.describeLoss())
-		refusal.Advice = "run " + f.FormatCommand(effects.policyNames()) + " to accept the loss, or undo the edit and send the node SIGHUP"
+		refusal.Advice = "run " + f.FormatCommand(effects.policyNames()) + " to accept the loss, or undo the edit"
 	}
 	f.refusal.Store(refusal)
 	return false, refusal
 }
 
-func (a *Admin) applyFile(ctx context.Context, occasion string) (isChanged bool, err error) {
-	wanted, err := a.policyFile.Read(ctx)
-	if err != nil {
-		return false, err
-	}
+func (a *Admin) applyFile(ctx context.Context, wanted []policy.Policy, occasion string) (isChanged bool, err error) {
 	version, current, err := a.readPolicies(ctx)
 	if err != nil {
 		return false, err
@@ -134,7 +221,8 @@ func (a *Admin) applyRequestedPolicies(ctx context.Context, req *tkcoordv1.Apply
 	admission.Yield(ctx)
 	f.applying.Lock()
 	defer f.applying.Unlock()
-	if err := a.checkLeadsToFile(ctx, req); err != nil {
+	content := f.readInTime(ctx)
+	if err := a.checkLeadsToFile(ctx, req, content); err != nil {
 		if errors.Is(err, rpcerr.ErrBypassesFile) {
 			a.audit.Record(ctx, policyChangeOf(req), err)
 		}
@@ -142,6 +230,7 @@ func (a *Admin) applyRequestedPolicies(ctx context.Context, req *tkcoordv1.Apply
 	}
 	res, err := a.applyPolicies(ctx, req)
 	if err == nil {
+		f.attempted = content.Revision
 		f.refusal.Store(nil)
 	}
 	return res, err
@@ -156,8 +245,8 @@ func changesOnlyRelayed(req *tkcoordv1.ApplyPoliciesRequest) bool {
 	return len(names) > 0 && !slices.ContainsFunc(names, func(name string) bool { return !policy.Policy{Name: name}.IsRelayed() })
 }
 
-// checkLeadsToFile returns an error that wraps rpcerr.ErrBypassesFile unless the policies would equal those of the PolicyFile after req.
-func (a *Admin) checkLeadsToFile(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) error {
+// checkLeadsToFile returns an error that wraps rpcerr.ErrBypassesFile unless the policies would equal those of content after req.
+func (a *Admin) checkLeadsToFile(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest, content PolicyFileContent) error {
 	cmd, err := wire.ApplyPoliciesCommand(req)
 	if err != nil {
 		return err
@@ -167,7 +256,7 @@ func (a *Admin) checkLeadsToFile(ctx context.Context, req *tkcoordv1.ApplyPolici
 		return err
 	}
 	f := a.policyFile
-	wanted, err := f.Read(ctx)
+	wanted, err := content.Parse()
 	if err != nil {
 		return cmp.Or(ctx.Err(), fmt.Errorf("%w, %s, which it cannot use: %s", rpcerr.ErrBypassesFile, f.Path, wire.ValidUTF8(err.Error())))
 	}
@@ -180,8 +269,8 @@ func (a *Admin) checkLeadsToFile(ctx context.Context, req *tkcoordv1.ApplyPolici
 	}
 	for _, change := range policy.Preview(slices.Collect(maps.Values(after)), wanted, true) {
 		if change.Kind != policy.Unchanged {
-			return fmt.Errorf("%w, %s, from which the policy %q would differ: edit the file, and then send the node SIGHUP or run: %s",
-				rpcerr.ErrBypassesFile, f.Path, change.Name, f.FormatCommand(nil))
+			return fmt.Errorf("%w, %s, from which the policy %q would differ: edit the file, which the node then applies by itself",
+				rpcerr.ErrBypassesFile, f.Path, change.Name)
 		}
 	}
 	return nil

@@ -271,7 +271,9 @@ func TestEndlessConflictsAreLogged(t *testing.T) {
 func TestPolicyFileDoesNotStopTheRelay(t *testing.T) {
 	file := &service.PolicyFile{
 		Path: "policies.yaml", FormatCommand: func([]string) string { return "" },
-		Read: func(context.Context) ([]policy.Policy, error) { return nil, errors.New("the file has a typo") },
+		Read: func(context.Context) (service.PolicyFileContent, error) {
+			return service.PolicyFileContent{}, errors.New("the file is missing")
+		},
 	}
 	runFixture(t, func(f *fixture) {
 		r := f.startRelay("main", f.startController(domain(web, daily("a", 2))))

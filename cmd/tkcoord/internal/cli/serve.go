@@ -327,9 +327,9 @@ precedence over the variable, and the variable over the file.
 
 With --standalone, the node is a whole deployment. It bootstraps itself, serves
 the HTTP API, gRPC and the console to callers with a token, and has no port for
-Raft or gossip. It applies --policies at each start and on SIGHUP. It generates
-the tokens that it is not given, and prints where they are. See
-docs/operators/standalone.md.
+Raft or gossip. It applies --policies at each start, a few seconds after each
+edit, and on SIGHUP. It generates the tokens that it is not given, and prints
+where they are. See docs/operators/standalone.md.
 
 Otherwise, a node with an empty --data directory waits until 'tkcoord init'
 bootstraps a cluster that includes it, or until a cluster that it finds through

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -11,7 +12,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"time"
 
 	"github.com/spf13/pflag"
 
@@ -42,7 +42,7 @@ var clusterOnlySettings = []string{"raft", "gossip", "join", "gossip-key", "goss
 func (o *standaloneOptions) register(f *pflag.FlagSet) {
 	f.BoolVar(&o.isOn, "standalone", false, "run as the only node, with tokens, and without init or ports for Raft and gossip")
 	f.StringVar(&o.policies, "policies", "",
-		"with --standalone: `file` or directory with all policies, applied at each start and on SIGHUP; other changes are refused")
+		"with --standalone: `file` or directory with all policies, applied at each start and after each edit; other changes are refused")
 }
 
 // resolveStandalone fills in the defaults of a standalone node for the flags that are not set. It reports the flags that such a node
@@ -112,7 +112,7 @@ func (o *serveOptions) checkPolicyFile() error {
 	if o.standalone.policies == "" {
 		return nil
 	}
-	if _, err := readPolicyFile(context.Background(), o.standalone.policies, slog.New(slog.DiscardHandler)); err != nil {
+	if err := o.newPolicyFile(slog.New(slog.DiscardHandler)).Check(context.Background()); err != nil {
 		return fmt.Errorf("--policies: %w", err)
 	}
 	return nil
@@ -126,7 +126,9 @@ func (o *serveOptions) newPolicyFile(log *slog.Logger) *service.PolicyFile {
 	path, tokenFile := absolutePath(o.standalone.policies), o.access.operatorToken.file
 	return &service.PolicyFile{
 		Path: path,
-		Read: func(ctx context.Context) ([]policy.Policy, error) { return readPolicyFile(ctx, path, log) },
+		Read: func(ctx context.Context) (service.PolicyFileContent, error) {
+			return readPolicyFile(ctx, o.standalone.policies, log)
+		},
 		FormatCommand: func(forgotten []string) string {
 			command := "tkcoord policy apply -f " + shellWord(path) + " --prune"
 			if tokenFile != "" {
@@ -146,13 +148,8 @@ func absolutePath(path string) string {
 	return cmp.Or(absolute, path)
 }
 
-// policyReadTimeout bounds a read of the policy file, which may be on a mount that hangs.
-const policyReadTimeout = 10 * time.Second
-
-// readPolicyFile returns the policies of the file or directory at path, of which there is at least one, and logs their warnings.
-func readPolicyFile(ctx context.Context, path string, log *slog.Logger) ([]policy.Policy, error) {
-	ctx, cancel := context.WithTimeout(ctx, policyReadTimeout)
-	defer cancel()
+// readPolicyFile implements service.PolicyFile.Read for the file or directory at path.
+func readPolicyFile(ctx context.Context, path string, log *slog.Logger) (service.PolicyFileContent, error) {
 	loaded, err := runInterruptible(ctx, func() (*policySources, error) {
 		info, err := os.Stat(path)
 		isPipeOrDevice := err == nil && !info.IsDir() && !info.Mode().IsRegular()
@@ -162,11 +159,23 @@ func readPolicyFile(ctx context.Context, path string, log *slog.Logger) ([]polic
 		return loadPolicySources([]string{path}, nil)
 	})
 	if errors.Is(err, errInterrupted) {
-		return nil, fmt.Errorf("read %s: %w", path, ctx.Err())
+		err = fmt.Errorf("read %s: %w", path, ctx.Err())
 	}
 	if err != nil {
-		return nil, err
+		return service.PolicyFileContent{}, err
 	}
+	digest := sha256.New()
+	for _, source := range loaded.sources {
+		fmt.Fprintf(digest, "%q %x\n", source.Name, sha256.Sum256(source.Data))
+	}
+	return service.PolicyFileContent{
+		Revision: service.Revision(digest.Sum(nil)),
+		Parse:    func() ([]policy.Policy, error) { return parsePolicyFile(path, loaded, log) },
+	}, nil
+}
+
+// parsePolicyFile returns the policies that were loaded from path, of which there is at least one, and logs their warnings.
+func parsePolicyFile(path string, loaded *policySources, log *slog.Logger) ([]policy.Policy, error) {
 	f, err := policy.ParseAll(loaded.sources, false)
 	if err != nil {
 		return nil, err

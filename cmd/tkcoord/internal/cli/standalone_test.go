@@ -95,7 +95,15 @@ func (n *standaloneChild) reload(policies string, texts ...string) {
 	n.writePolicies(policies)
 	offset := len(n.out.String())
 	n.signal(syscall.SIGHUP)
-	wantInOutput(n.t, n.awaitOutput(offset, `the policy file is (in force|refused).*\n`), texts...)
+	wantInOutput(n.t, n.awaitOutput(offset, `occasion="on SIGHUP".*\n`), texts...)
+}
+
+// edit is like reload, but sends no signal.
+func (n *standaloneChild) edit(policies string, texts ...string) {
+	n.t.Helper()
+	offset := len(n.out.String())
+	n.writePolicies(policies)
+	wantInOutput(n.t, n.awaitOutput(offset, `occasion="after an edit".*\n`), texts...)
 }
 
 // token returns the generated token of a caller.
@@ -279,6 +287,21 @@ func TestStandalonePolicyFile(t *testing.T) {
 	if code, _ := n.check(n.token("app"), "reports"); code != http.StatusNotFound {
 		t.Errorf("the deleted policy: got %d", code)
 	}
+	d, _ := runDoctor(t, n.asOperator()...)
+	d.wants(t, severityOK, checkFiles)
+}
+
+func TestStandaloneFollowsItsPolicyFile(t *testing.T) {
+	t.Parallel()
+	const inForce, refused = "the policy file is in force", "the policy file is refused"
+	n := newStandalone(t, dailyLimits("reports 10"))
+	n.startReady()
+	n.wantRemaining("reports", 9)
+	n.edit(dailyLimits("reports 20"), inForce)
+	n.wantRemaining("reports", 18)
+	n.edit(dailyLimits("exports 5"), refused, "--forget-usage reports")
+	n.wantRemaining("reports", 17)
+	n.edit(dailyLimits("reports 20"), inForce, "changed=false")
 	d, _ := runDoctor(t, n.asOperator()...)
 	d.wants(t, severityOK, checkFiles)
 }
