@@ -355,6 +355,7 @@ Under systemd, the node reports its start, reloads and stop for Type=notify.`,
 	o.register(cmd.Flags())
 	cmd.Flags().StringVarP(&file, "config", "c", "", "YAML `file` with settings")
 	registerFaults(cmd.Flags(), &o)
+	cmd.SetUsageFunc(printServeUsage)
 	return cmd
 }
 
