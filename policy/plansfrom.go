@@ -109,7 +109,11 @@ func ReusedPlans(after []*Policy, before func(name string) *Policy) iter.Seq[Reu
 	}
 	// keeps reports whether p has had the plan before the change, and needs no further setting for it.
 	keeps := func(p *Policy, plan string) bool {
-		return had(p, plan) && (p.PlansFrom == p.Name || p.PlansFrom == "" && before(p.Name).PlansFrom == "")
+		if !had(p, plan) {
+			return false
+		}
+		neverHadSource := p.PlansFrom == "" && before(p.Name).PlansFrom == ""
+		return p.PlansFrom == p.Name || neverHadSource
 	}
 	return func(yield func(ReusedPlan) bool) {
 		firstStore := make(map[string]*Policy) // by the name of the plan
