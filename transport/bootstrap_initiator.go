@@ -431,7 +431,7 @@ func (r *initiator) commit(ctx context.Context, g fsm.Bootstrap) error {
 		r.abort()
 		return fmt.Errorf("%w: %w", ErrBootstrapAborted, err)
 	}
-	r.n.log.Info("cluster bootstrapped", "cluster", r.n.cfg.Cluster, "cluster_id", g.ClusterID, "voters", r.voterNames())
+	r.n.cfg.consensusLog().Info("cluster bootstrapped", "cluster", r.n.cfg.Cluster, "cluster_id", g.ClusterID, "voters", r.voterNames())
 	return nil
 }
 

@@ -32,7 +32,7 @@ func (n *Node) proposeBootstrap(ctx context.Context) error {
 	if err != nil && !errors.Is(err, fsm.ErrAlreadyInitialized) {
 		return fmt.Errorf("first entry: %w", err)
 	}
-	n.log.Info("cluster initialized", "cluster", n.cfg.Cluster, "cluster_id", g.ClusterID, "clock", int64(n.replica.Clock()),
-		"policies", len(g.Policies))
+	n.cfg.consensusLog().Info("cluster initialized", "cluster", n.cfg.Cluster, "cluster_id", g.ClusterID,
+		"clock", int64(n.replica.Clock()), "policies", len(g.Policies))
 	return nil
 }

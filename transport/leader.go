@@ -33,7 +33,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	n.clock.BecomeLeader()
 	n.beginClockCatchUp()
 	n.reads.Established(term)
-	n.log.Info("leading", "term", term, "clock", int64(n.clock.Now()))
+	n.cfg.consensusLog().Info("leading", "term", term, "clock", int64(n.clock.Now()))
 	ctx, cancel := context.WithCancel(ctx)
 	var work sync.WaitGroup
 	n.proposer.term = term
@@ -49,7 +49,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 		n.voterStats, n.silentServers = nil, nil
 		n.mu.Unlock()
 		n.clock.BecomeFollower()
-		n.log.Info("no longer leading", "term", term)
+		n.cfg.consensusLog().Info("no longer leading", "term", term)
 	}()
 	if err := n.proposeBootstrap(ctx); err != nil {
 		return fmt.Errorf("initialize the cluster: %w", err)

@@ -421,7 +421,7 @@ func (n *Node) raftConfig() *raft.Config {
 	rc.SnapshotThreshold, rc.TrailingLogs = math.MaxUint64, math.MaxUint64 // the compactor does this work
 	rc.ShutdownOnRemove = false                                            // a removed node keeps running, to report its removal
 	rc.NoLegacyTelemetry = true
-	rc.Logger = hraft.NewLogger(c.Log)
+	rc.Logger = hraft.NewLogger(c.consensusLog())
 	return rc
 }
 

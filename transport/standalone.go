@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -14,6 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
@@ -107,4 +109,13 @@ func (n *Node) BootstrapAlone(ctx context.Context) error {
 func ReadOwner(dir string) (name string, isUnused bool) {
 	text, err := os.ReadFile(filepath.Join(dir, identityFile))
 	return ident.NodeName(parseIdentity(string(text)).server), errors.Is(err, os.ErrNotExist)
+}
+
+// consensusLog returns the logger for the steps of Raft, such as elections. A standalone node goes through the same steps at each
+// start, so it logs them only at the level debug. Warnings keep their level.
+func (c *NodeConfig) consensusLog() *slog.Logger {
+	if c.IsStandalone {
+		return hraft.LowerToDebug(c.Log, slog.LevelInfo)
+	}
+	return c.Log
 }

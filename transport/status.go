@@ -75,7 +75,7 @@ func (n *Node) watchLeader(ctx context.Context) error {
 		case e := <-observations:
 			if l := e.Data.(raft.LeaderObservation); l.LeaderID != "" {
 				n.elections.Add(1)
-				n.log.Info("leader elected", "leader", string(l.LeaderID), "term", n.raft.CurrentTerm())
+				n.cfg.consensusLog().Info("leader elected", "leader", string(l.LeaderID), "term", n.raft.CurrentTerm())
 			}
 			n.notifyLeaderChanged()
 		}

@@ -18,29 +18,13 @@ import (
 func (m *Controller) newAutopilot(ctx context.Context, l *leadership) *autopilot.Autopilot {
 	return autopilot.New(
 		m.raft, pilotDelegate{m, l, ctx},
-		autopilot.WithLogger(hraft.NewLogger(slog.New(asDebug{m.log.Handler()}))),
+		// The Controller logs each change itself, and autopilot reports the normal end of a leadership as an error.
+		autopilot.WithLogger(hraft.NewLogger(hraft.LowerToDebug(m.log, slog.LevelError))),
 		autopilot.WithPromoter(promoter{autopilot.DefaultPromoter()}),
 		autopilot.WithUpdateInterval(m.cfg.Interval),
 		autopilot.WithReconcileInterval(m.cfg.Interval),
 	)
 }
-
-// asDebug is a slog.Handler that lowers all records to level debug. It wraps autopilot's logger,
-// because the Controller logs each change itself, and autopilot reports the normal end of a
-// leadership as an error.
-type asDebug struct{ slog.Handler }
-
-func (h asDebug) Enabled(ctx context.Context, _ slog.Level) bool {
-	return h.Handler.Enabled(ctx, slog.LevelDebug)
-}
-
-func (h asDebug) Handle(ctx context.Context, r slog.Record) error {
-	r.Level = slog.LevelDebug
-	return h.Handler.Handle(ctx, r)
-}
-
-func (h asDebug) WithAttrs(a []slog.Attr) slog.Handler { return asDebug{h.Handler.WithAttrs(a)} }
-func (h asDebug) WithGroup(name string) slog.Handler   { return asDebug{h.Handler.WithGroup(name)} }
 
 // pilotDelegate supplies autopilot with its configuration and with the state of the servers.
 type pilotDelegate struct {

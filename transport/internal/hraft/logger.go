@@ -84,3 +84,38 @@ func (s raftSink) Accept(_ string, level hclog.Level, msg string, args ...any) {
 	}
 	s.log.Log(context.Background(), l, msg, args...)
 }
+
+// LowerToDebug returns a logger that passes its records on to log, and lowers those up to the level highest to the level debug.
+func LowerToDebug(log *slog.Logger, highest slog.Level) *slog.Logger {
+	return slog.New(loweringHandler{log.Handler(), highest})
+}
+
+// A loweringHandler implements LowerToDebug.
+type loweringHandler struct {
+	next    slog.Handler
+	highest slog.Level
+}
+
+func (h loweringHandler) lower(level slog.Level) slog.Level {
+	if level <= h.highest {
+		return slog.LevelDebug
+	}
+	return level
+}
+
+func (h loweringHandler) Enabled(ctx context.Context, level slog.Level) bool {
+	return h.next.Enabled(ctx, h.lower(level))
+}
+
+func (h loweringHandler) Handle(ctx context.Context, r slog.Record) error {
+	r.Level = h.lower(r.Level)
+	return h.next.Handle(ctx, r)
+}
+
+func (h loweringHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return loweringHandler{h.next.WithAttrs(attrs), h.highest}
+}
+
+func (h loweringHandler) WithGroup(name string) slog.Handler {
+	return loweringHandler{h.next.WithGroup(name), h.highest}
+}
