@@ -189,7 +189,7 @@ func (e *Edge) recordRejection(err error, now clock.Nanos) {
 	e.forceExchange = true // Keep retrying until the cluster accepts the edge.
 	cause, _ := classifyError(err)
 	if e.rejection.Swap(&cause) == nil {
-		e.log.Error("the cluster rejects the exchanges of this edge: it gets no leases or shares", "err", err)
+		e.log.Error("the cluster rejects the exchanges of this edge: it gets no leases or shares", "err", cause)
 	}
 	e.unreachable.Store(false)
 	e.eachConcurrencyKey(func(o *concurrencyKey) { o.review(now) })

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	mathrand "math/rand/v2"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -126,6 +127,19 @@ func classifyError(err error) (final error, again bool) {
 	switch status.Code(err) {
 	case codes.Unavailable, codes.Unknown, codes.DeadlineExceeded, codes.Canceled:
 		return unavailableError(err), true
+	case codes.Unauthenticated:
+		return fmt.Errorf("%w: %w", ErrRefused, tokenError{err}), false
 	}
 	return fmt.Errorf("%w: %w", ErrRefused, err), false
 }
+
+// A tokenError wraps the status of a call without a valid token. Its message names the settings of this package, in place of the
+// node's advice about headers.
+type tokenError struct{ status error }
+
+func (e tokenError) Error() string {
+	problem, _, _ := strings.Cut(status.Convert(e.status).Message(), "; ")
+	return problem + "; set Config.TokenFile, or TKCOORD_TOKEN_FILE with ConfigFromEnv, to a file with a valid token"
+}
+
+func (e tokenError) Unwrap() error { return e.status }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/edgehttp"
+	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -180,6 +181,34 @@ func TestRefundIfUnderAPolicyThatCannotRefund(t *testing.T) {
 		limit(http.NotFoundHandler()).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil))
 		if w.Code != http.StatusServiceUnavailable || !strings.Contains(fmt.Sprint(failure), "applicationRefunds") {
 			t.Errorf("got the status %d and the error %v", w.Code, failure)
+		}
+	})
+}
+
+func TestTwoLimitsShowTheTighter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e := servertest.NewCluster(t, policies).NewEdge()
+		for style, header := range map[headers.Style]string{headers.Draft: "RateLimit-Limit", headers.Legacy: "X-RateLimit-Limit"} {
+			for _, plans := range [][]string{{"", "pro"}, {"pro", ""}} {
+				var h http.Handler = http.NotFoundHandler()
+				for i, plan := range plans {
+					o := edgehttp.DefaultOptions()
+					o.Style, o.Key = style, func(*http.Request) string { return fmt.Sprint(style, plans, i) }
+					o.Plan = func(*http.Request) string { return plan }
+					limit, err := edgehttp.New(e.Limiter("api"), o)
+					if err != nil {
+						t.Fatal(err)
+					}
+					h = limit(h)
+				}
+				for i := range 11 { // The last request is denied.
+					w := httptest.NewRecorder()
+					h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil))
+					if got := w.Header().Get(header); got != "10" {
+						t.Errorf("with the plans %q, response %d has %s: %s, want 10", plans, i, header, got)
+					}
+				}
+			}
 		}
 	})
 }

@@ -14,7 +14,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/http"
+	"strconv"
+	"strings"
 	"sync"
 
 	"github.com/tkcoord/tkcoord/edge"
@@ -193,9 +196,7 @@ func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.D
 		d.Limit = 0 // The headers must not suggest that the limit is used up.
 	}
 	if o.Emit {
-		for _, f := range o.Style.Of(d, o.PolicyName) {
-			w.Header().Set(f.Name, f.Value)
-		}
+		o.setLimitHeaders(w.Header(), d)
 	}
 	if undecided && o.OnError != nil {
 		o.OnError(r, cmp.Or(err, edge.ErrUnavailable))
@@ -212,6 +213,37 @@ func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.D
 	}
 	o.Limited(w, r, d)
 	return false
+}
+
+// setLimitHeaders gives a response the headers for d. A response describes one limit only: the one that has refused it, or that has the
+// least left. So the headers of an earlier middleware stay if they are tighter, and are otherwise removed.
+func (o *Options) setLimitHeaders(h http.Header, d edge.Decision) {
+	fields := o.Style.Of(d, o.PolicyName)
+	remaining, hasLimit := remainingIn(h)
+	if hasLimit && d.Allowed && (len(fields) == 0 || remaining <= d.Remaining) {
+		return
+	}
+	if hasLimit {
+		maps.DeleteFunc(h, func(name string, _ []string) bool {
+			return strings.HasPrefix(strings.TrimPrefix(name, "X-"), "Ratelimit")
+		})
+	}
+	for _, f := range fields {
+		h.Set(f.Name, f.Value)
+	}
+}
+
+// remainingIn returns the remaining units that the headers of any headers.Style state, and false if h has no such headers.
+func remainingIn(h http.Header) (int64, bool) {
+	text := h.Get("X-Ratelimit-Remaining")
+	if _, parameters, ok := strings.CutLast(h.Get("Ratelimit"), ";a="); ok {
+		text, _, _ = strings.Cut(parameters, ";")
+	}
+	if text == "" {
+		return 0, false
+	}
+	remaining, err := strconv.ParseInt(text, 10, 64)
+	return remaining, err == nil
 }
 
 func writeTooManyRequests(w http.ResponseWriter, _ *http.Request, d edge.Decision) {

@@ -446,3 +446,66 @@ def test_untrusted_proxy(
     assert [get("GET", forwarded).status_code for _ in range(2)] == [200, 200]
     trusts_proxy = serve is serve_flask
     assert caplog.text.count("X-Forwarded-For") == (0 if trusts_proxy else 1)
+
+
+def stack_asgi(*limits: Any) -> Send:
+    app = fastapi.FastAPI()
+    for options in limits:
+        app.add_middleware(RateLimitMiddleware, policy="api", **options)
+    return send_to_fastapi(app, lambda: 200)
+
+
+def stack_fastapi(*limits: Any) -> Send:
+    app = fastapi.FastAPI(dependencies=[tkcoord.fastapi.rate_limit("api", **o) for o in limits])
+    app.get("/")(lambda: "done")
+    return lambda: TestClient(app).get("/")
+
+
+def stack_asgi_and_fastapi(outer: Any, inner: Any) -> Send:
+    app = fastapi.FastAPI(dependencies=[tkcoord.fastapi.rate_limit("api", **inner)])
+    app.add_middleware(RateLimitMiddleware, policy="api", **outer)
+    return send_to_fastapi(app, lambda: 200)
+
+
+def stack_flask(*limits: Any) -> Send:
+    app: Any = flask.Flask(__name__)
+    app.add_url_rule("/", "only", lambda: "done")
+    for options in limits:
+        app.wsgi_app = tkcoord.wsgi.RateLimitMiddleware(app.wsgi_app, "api", **options)
+    return send_to_wsgi(app)
+
+
+def stack_django(outer: Any, inner: Any) -> Send:
+    view = tkcoord.django.rate_limit("api", **inner)(lambda request: HttpResponse())
+    return send_to_django(tkcoord.django.rate_limit("api", **outer)(view), cors=False)
+
+
+def stack_rest_framework(*limits: Any) -> Send:
+    class Limited(APIView):  # type: ignore[misc]
+        throttle_classes = tuple(tkcoord.rest_framework.rate_limit("api", **o) for o in limits)
+
+        def get(self, request: Any) -> Any:
+            return Response()
+
+    return send_to_django(Limited.as_view(), cors=False)
+
+
+@pytest.mark.parametrize(
+    "stack",
+    [
+        stack_asgi,
+        stack_fastapi,
+        stack_asgi_and_fastapi,
+        stack_flask,
+        stack_django,
+        stack_rest_framework,
+    ],
+)
+def test_two_limits_show_the_tighter(stack: Callable[..., Send], tkcoord_node: Node) -> None:
+    for send in (
+        stack({"key": "a"}, {"key": "b", "plan": "pro"}),
+        stack({"key": "c", "plan": "pro"}, {"key": "d"}),
+    ):
+        responses = [send().headers for _ in range(4)]
+        assert [headers["RateLimit-Remaining"] for headers in responses] == ["2", "1", "0", "0"]
+        assert {headers["RateLimit-Limit"] for headers in responses} == {"3"}

@@ -1,3 +1,6 @@
+import os
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -89,3 +92,12 @@ def test_token_of_an_application_stores_no_plan() -> None:
     for token_file in ("data/billing.token", "data/operator.token"):
         Client(token_file=token_file).keys.set("reports", "ann", plan="pro")
     assert count_admitted("exports") == [3]
+
+
+def test_missing_token_names_the_settings(tkcoord_node: Node) -> None:
+    """The clients of this process would get the test node's token."""
+    command = [sys.executable, "-c", "import tkcoord; tkcoord.Client().check('reports', 'ann')"]
+    for token, problem in [("", "has no token"), ("typo", "is not known to this cluster")]:
+        variables = {**os.environ, "TKCOORD_URLS": tkcoord_node.url, "TKCOORD_TOKEN": token}
+        output = subprocess.run(command, env=variables, capture_output=True, text=True).stderr
+        assert f"{problem}; set TKCOORD_TOKEN_FILE or the argument token_file" in output

@@ -26,9 +26,18 @@ export class APIError extends TkcoordError {
     readonly problem: Problem,
     options?: { cause?: unknown },
   ) {
-    super(`${problem.detail} (${problem.reason})`, options);
+    super(`${explain(problem)} (${problem.reason})`, options);
     this.reason = problem.reason;
   }
+}
+
+/** Returns the detail of a problem. The node's advice about a token names a header, not an option. */
+function explain({ status, detail }: Problem): string {
+  if (status !== 401) return detail;
+  return (
+    `${detail.split("; ")[0]}; set TKCOORD_TOKEN_FILE or the option tokenFile to a file with a ` +
+    "valid token, such as app.token in a standalone node's data"
+  );
 }
 
 /** Work must not proceed. handleRefusals turns this error into a response. */

@@ -9,7 +9,13 @@ import {
   replaceBody,
   toStream,
 } from "./resource.js";
-import { createRule, isPreflight, type RuleOptions, warnAboutPreflight } from "./rule.js";
+import {
+  createRule,
+  isPreflight,
+  isTighter,
+  type RuleOptions,
+  warnAboutPreflight,
+} from "./rule.js";
 import { now, waitFor } from "./waiting.js";
 
 /** How long the status waits for a body's first chunk, unless a decision is outstanding. */
@@ -174,13 +180,17 @@ function restoreText({ headers }: Response, bytes: Uint8Array): Uint8Array | str
   }
 }
 
-/** Adds the headers of a limit, unless the response has those of a later one. */
+/** Adds the headers of a limit, unless the response has those of a tighter one. */
 function addLimitHeaders(response: Response, headers: Record<string, string>): Response {
-  const hasOwnHeaders = refusals.has(response) || response.headers.has("RateLimit-Remaining");
+  const hasOwnHeaders =
+    refusals.has(response) || !isTighter(headers, response.headers.get("RateLimit-Remaining"));
   const isUpgrade = response.status === 101;
   if (hasOwnHeaders || isUpgrade) return response;
   // The headers of a redirect are immutable. startBody has already copied a response with a body.
   const result = response.body ? response : replaceBody(response, null);
+  for (const name of [...result.headers.keys()]) {
+    if (name.startsWith("ratelimit")) result.headers.delete(name);
+  }
   for (const [name, value] of Object.entries(headers)) result.headers.set(name, value);
   return result;
 }

@@ -144,3 +144,13 @@ export function warnAboutPreflight(): void {
       "origins may call this service, put its CORS middleware in front of the rate limit",
   );
 }
+
+/**
+ * Reports whether a response should get the headers of a limit that has admitted it. A response
+ * describes one limit only, which is the one with the least left. remaining is the value of the
+ * header RateLimit-Remaining that the response has so far, if it has one.
+ */
+export function isTighter(headers: Record<string, string>, remaining: unknown): boolean {
+  const left = headers["RateLimit-Remaining"];
+  return left !== undefined && Number(left) < Number(remaining ?? Infinity);
+}

@@ -1,7 +1,7 @@
 // What the middleware for frameworks on top of node:http has in common.
 
 import type { IncomingMessage, ServerResponse } from "node:http";
-import { type Admission, isPreflight, warnAboutPreflight } from "./rule.js";
+import { type Admission, isPreflight, isTighter, warnAboutPreflight } from "./rule.js";
 
 /** Unlike RequestHandler, this type lets Express infer the parameters of a route from its path. */
 export type Middleware = (
@@ -21,7 +21,9 @@ export function answerPreflight(res: ServerResponse): void {
 
 /** Sets the headers of an admitted request, and arranges for its refund. */
 export function applyAdmission(res: ServerResponse, { headers, refund }: Admission): void {
-  if (headers && !res.headersSent) replaceLimitHeaders(res, headers);
+  if (headers && !res.headersSent && isTighter(headers, res.getHeader("RateLimit-Remaining"))) {
+    replaceLimitHeaders(res, headers);
+  }
   if (refund) refundBeforeEnd(res, refund);
 }
 

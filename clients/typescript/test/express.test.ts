@@ -198,3 +198,20 @@ test("a local limit applies in an outage", async (t) => {
   assert.equal(await admitted(), 4);
   assert(Number((await get()).headers.get("Retry-After")) > 3000);
 });
+
+test("of two limits, the headers show the tighter", async (t) => {
+  for (const plans of [
+    ["", "pro"],
+    ["pro", ""],
+  ]) {
+    const limits = plans.map((plan, i) => rateLimit("api", { key: `${plans}${i}`, plan }));
+    const { get } = await serve(t, ...limits);
+    for (const remaining of ["2", "1", "0", "0"]) {
+      const { headers } = await get();
+      assert.deepEqual(
+        [headers.get("RateLimit-Limit"), headers.get("RateLimit-Remaining")],
+        ["3", remaining],
+      );
+    }
+  }
+});

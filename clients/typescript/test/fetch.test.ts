@@ -177,3 +177,20 @@ test("a limit in middleware of Hono sets headers and refunds", async () => {
     ["a", "3"],
   );
 });
+
+test("of two limits, the headers show the tighter", async () => {
+  for (const [outer, inner] of [
+    ["", "pro"],
+    ["pro", ""],
+  ] as const) {
+    const limited = rateLimit("api", { key: `inner ${inner}`, plan: inner }, () => new Response());
+    const handler = rateLimit("api", { key: `outer ${outer}`, plan: outer }, limited);
+    for (const remaining of ["2", "1", "0", "0"]) {
+      const { headers } = await handler(request());
+      assert.deepEqual(
+        [headers.get("RateLimit-Limit"), headers.get("RateLimit-Remaining")],
+        ["3", remaining],
+      );
+    }
+  }
+});

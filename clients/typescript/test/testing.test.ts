@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
 import { type TestContext, test } from "node:test";
 import { Client, ConfigError } from "tkcoord";
 import { startNode } from "tkcoord/testing";
@@ -65,4 +66,18 @@ test("the token of an application stores no plan", async (t) => {
     await new Client({ tokenFile }).keys.set("reports", "ann", { plan: "pro" });
   }
   assert.equal(await admitted("exports"), 3);
+});
+
+test("the error for a missing token names the settings", async (t) => {
+  const node = await start(t);
+  // The clients of this process would get the test node's token.
+  const program = "await new (await import('tkcoord')).Client().check('reports', 'ann')";
+  for (const [token, problem] of [
+    ["", "has no token"],
+    ["typo", "is not known to this cluster"],
+  ]) {
+    const env = { TKCOORD_URLS: node.url, TKCOORD_TOKEN: token };
+    const { stderr } = spawnSync(process.execPath, ["--input-type=module", "-e", program], { env });
+    assert.match(String(stderr), new RegExp(`${problem}; set TKCOORD_TOKEN_FILE or the option`));
+  }
 });

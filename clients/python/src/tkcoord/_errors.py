@@ -30,7 +30,13 @@ class APIError(Error):
     """
 
     def __init__(self, problem: Problem) -> None:
-        super().__init__(f"{problem.detail} ({problem.reason})")
+        detail = problem.detail
+        if problem.status == HTTPStatus.UNAUTHORIZED:  # The node's advice is about headers.
+            detail = (
+                f"{detail.partition('; ')[0]}; set TKCOORD_TOKEN_FILE or the argument token_file to"
+                " a file with a valid token, such as app.token in a standalone node's data"
+            )
+        super().__init__(f"{detail} ({problem.reason})")
         self.reason = problem.reason
         self.problem = problem
 

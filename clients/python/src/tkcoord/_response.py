@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
-from typing import Protocol, Self
+from typing import Any, Protocol, Self
 
 from tkcoord._background import log
 from tkcoord._blocking_io import BLOCKING_IO
@@ -85,7 +85,7 @@ class ResponseScope:
     status, and end after the body. If it sends no status, it calls keep_charges.
 
     Attributes:
-        limit_headers: The headers of the innermost limit that has allowed the request.
+        limit_headers: The headers of the tightest limit that has allowed the request.
         admissions: The permits and reservations that are being requested.
         last_refusal: The last refusal of a permit or a reservation.
         replacement: A refusal whose standard response must replace the framework's own.
@@ -99,7 +99,7 @@ class ResponseScope:
     """
 
     def __init__(self) -> None:
-        self.limit_headers: Mapping[str, str] = {}
+        self.limit_headers: dict[str, str] = {}
         self._refunds: list[tuple[Callable[[int], bool], Receipt]] = []
         self.resources: list[_Resource] = []
         self.admissions: list[str] = []
@@ -170,9 +170,10 @@ class ResponseScope:
 
     def add_limit_headers(self, status: int, headers: Headers) -> Headers:
         """Returns the headers of a response together with those of the limit."""
-        if not self.limit_headers or describes_limit(status, (name for name, _ in headers)):
+        if not _should_replace_limit(status, headers, self.limit_headers):
             return headers
-        return [*headers, *self.limit_headers.items()]
+        others = [(name, value) for name, value in headers if not is_limit_header(name)]
+        return [*others, *self.limit_headers.items()]
 
     def add_refund(self, refund_if: Callable[[int], bool], receipt: Receipt) -> None:
         """Makes refund_for undo a check if refund_if selects the status of the response."""
@@ -286,9 +287,36 @@ def close_body(scope: ResponseScope, source: object) -> None:
         run_blocking(scope.end(BLOCKING_IO, has_failed=True))
 
 
-def describes_limit(status: int, header_names: Iterable[str]) -> bool:
-    """Reports whether a response is about an inner limit, whose headers must not be mixed up."""
-    return status == 429 or any(name.lower().startswith("ratelimit") for name in header_names)
+def is_limit_header(name: str) -> bool:
+    """Reports whether a header is one of those that describe a limit."""
+    return name.lower().startswith("ratelimit")
+
+
+def keep_tighter_limit(target: Any, headers: Mapping[str, str], status: int = 200) -> None:
+    """Gives a response the headers of a limit that has allowed it, unless it has tighter ones.
+
+    target has the response's headers. It is a dict, or a framework's class that works like one.
+    """
+    if _should_replace_limit(status, target.items(), headers):
+        for name in [name for name, _ in target.items() if is_limit_header(name)]:
+            del target[name]
+        for name, value in headers.items():
+            target[name] = value
+
+
+def _should_replace_limit(
+    status: int, present: Iterable[tuple[str, str]], headers: Mapping[str, str]
+) -> bool:
+    """Reports whether a response should describe the limit of headers instead of its present one.
+
+    A response describes one limit only: the one that has denied it, or that has the least left.
+    """
+    if not headers or status == 429:
+        return False
+    old = {name.lower(): value for name, value in present if is_limit_header(name)}
+    new = {name.lower(): value for name, value in headers.items()}
+    left = [limit.get("ratelimit-remaining", "") for limit in (new, old)]
+    return not old or (all(n.isdecimal() for n in left) and int(left[0]) < int(left[1]))
 
 
 def find_length(headers: Iterable[tuple[str, str]]) -> int | None:

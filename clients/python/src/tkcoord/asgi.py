@@ -16,6 +16,7 @@ from tkcoord._response import (
     current_scope,
     find_length,
     find_refusal,
+    keep_tighter_limit,
     render_refusal,
 )
 from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
@@ -109,7 +110,7 @@ class RateLimitMiddleware(RefusalMiddleware):
             if _find_cors_middleware(self.app) is None:
                 self._rule.warn_of_preflight()
             raise
-        limits.limit_headers = await self._rule.enforce(fields, ASYNC_IO)
+        keep_tighter_limit(limits.limit_headers, await self._rule.enforce(fields, ASYNC_IO))
         await self.app(scope, receive, send)
 
 

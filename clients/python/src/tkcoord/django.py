@@ -19,8 +19,8 @@ from tkcoord._response import (
     BlockingBody,
     ResponseScope,
     close_body,
-    describes_limit,
     find_refusal,
+    keep_tighter_limit,
     render_refusal,
 )
 from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
@@ -217,7 +217,5 @@ def _refuse(refusal: RefusalError, replaced: HttpResponseBase | None = None) -> 
 
 
 def _add_headers(response: HttpResponseBase, headers: Mapping[str, str]) -> HttpResponseBase:
-    if not describes_limit(response.status_code, response.headers):
-        for name, value in headers.items():
-            response[name] = value
+    keep_tighter_limit(response.headers, headers, response.status_code)
     return response

@@ -10,7 +10,7 @@ from fastapi.requests import HTTPConnection
 from tkcoord._address import scope_key
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._errors import RefusalError
-from tkcoord._response import current_scope
+from tkcoord._response import current_scope, keep_tighter_limit
 from tkcoord._rule import Rule, RuleOptions, is_preflight
 
 __all__ = ["rate_limit"]
@@ -44,10 +44,7 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> params.Depends:
             if limits:
                 limits.replacement = refusal
             raise HTTPException(refusal.status_code, refusal.body, refusal.headers) from refusal
-        if limits:
-            limits.limit_headers = headers
-        else:
-            response.headers.update(headers)
+        keep_tighter_limit(limits.limit_headers if limits else response.headers, headers)
 
     # FastAPI takes time for each dependency, so only the functions among the options become one.
     signature = inspect.signature(enforce)

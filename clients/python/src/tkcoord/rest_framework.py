@@ -10,6 +10,7 @@ from tkcoord._address import address_key, environ_key
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import RefusalError
 from tkcoord._exchange import run_blocking
+from tkcoord._response import is_limit_header, keep_tighter_limit
 from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
 
 __all__ = ["rate_limit"]
@@ -50,18 +51,11 @@ class _Throttle(BaseThrottle):  # type: ignore[misc]
             self.rule.warn_of_preflight()
             raise _create_exception(200, {}) from None  # A response with 204 must have no body.
         except RefusalError as refusal:
-            _replace_limit_headers(view, refusal.headers)
+            others = {n: value for n, value in view.headers.items() if not is_limit_header(n)}
+            view.headers = {**others, **refusal.headers}
             raise _create_exception(refusal.status_code, refusal.body) from refusal
-        if headers:
-            _replace_limit_headers(view, headers)
+        keep_tighter_limit(view.headers, headers)
         return True
-
-
-def _replace_limit_headers(view: Any, headers: Any) -> None:
-    others = {
-        n: value for n, value in view.headers.items() if not n.lower().startswith("ratelimit")
-    }
-    view.headers = others | headers
 
 
 def _create_exception(status: int, body: dict[str, Any]) -> Exception:

@@ -18,6 +18,7 @@ from tkcoord._response import (
     close_body,
     current_scope,
     find_refusal,
+    keep_tighter_limit,
     render_refusal,
 )
 from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
@@ -118,8 +119,8 @@ class RateLimitMiddleware(RefusalMiddleware):
             self._rule.warn_of_preflight()
             raise
         headers = run_blocking(self._rule.enforce(fields, BLOCKING_IO))
-        if headers and (limits := current_scope.get()):
-            limits.limit_headers = headers
+        if limits := current_scope.get():
+            keep_tighter_limit(limits.limit_headers, headers)
 
 
 class _Response:
