@@ -18,30 +18,71 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
 // This file has the model server and the clients for the tests of the recipe in docs/developers/llm-gateways.md.
 
-// A chat is the body of a request. Apart from Stream, its fields tell the chatServer how to behave.
+// A chat describes a request. Its prompt is the chat's own JSON form, which tells the chatServer how to behave.
 type chat struct {
-	Stream bool `json:"stream"`
-	// Tokens is the real cost. Usage, if set, is the JSON value that the response reports instead.
-	Tokens int    `json:"tokens"`
-	Usage  string `json:"usage"`
-	// Status, if set, is the status of an error response.
-	Status int `json:"status"`
-	// Waits makes the server work until its gate opens or the request is cancelled. A stream first sends one event.
-	Waits bool `json:"waits"`
-	// Breaks makes the server close the connection after the first event of a stream.
-	Breaks bool `json:"breaks"`
-	// UsageSoFar puts a usage into the first event too, as servers with continuous usage statistics do.
-	UsageSoFar bool `json:"usage_so_far"`
+	Stream bool `json:"-"`
+	// Estimate is what the recipe must reserve for the request. 0 selects the constant estimate.
+	Estimate int `json:"-"`
 	// ContentType, if set, is that of the request and of a whole response.
-	ContentType string `json:"content_type"`
+	ContentType string `json:"content_type,omitempty"`
+
+	// Tokens is the real cost. Usage, if set, is the JSON value that the response reports instead.
+	Tokens int    `json:"tokens,omitempty"`
+	Usage  string `json:"usage,omitempty"`
+	// IsCostliest replaces Tokens by the highest cost that the request permits.
+	IsCostliest bool `json:"costliest,omitempty"`
+	// Status, if set, is the status of an error response. Only 504 is billed.
+	Status int `json:"status,omitempty"`
+	// Waits makes the server work until its gate opens or the request is cancelled. A stream first sends one event.
+	Waits bool `json:"waits,omitempty"`
+	// Breaks makes the server close the connection before a whole response, or after the first event of a stream.
+	Breaks bool `json:"breaks,omitempty"`
+	// UsageSoFar puts a usage into the first event too, as servers with continuous usage statistics do.
+	UsageSoFar bool `json:"usage_so_far,omitempty"`
 	// Padding makes the request and a whole response longer.
-	Padding string `json:"padding"`
+	Padding string `json:"padding,omitempty"`
+}
+
+// A chatRequest has the fields of a request that a chatServer reads.
+type chatRequest struct {
+	Messages            []struct{ Content any }
+	Stream              bool
+	MaxTokens           int `json:"max_tokens"`
+	MaxCompletionTokens int `json:"max_completion_tokens"`
+	StreamOptions       struct {
+		IncludeUsage bool `json:"include_usage"`
+	} `json:"stream_options"`
+}
+
+// contextWindow is the length of an answer that nothing limits.
+const contextWindow = 128_000
+
+// readChat returns the chat in the first message of a request, with the cost that the server bills.
+func readChat(r *http.Request) (c chat, request chatRequest) {
+	body, _ := io.ReadAll(r.Body)
+	if json.Unmarshal(body, &request) != nil {
+		return chat{Status: http.StatusBadRequest}, request
+	}
+	prompt := ""
+	if len(request.Messages) > 0 {
+		prompt = fmt.Sprint(request.Messages[0].Content)
+	}
+	_ = json.Unmarshal([]byte(prompt), &c) // Any other prompt gets an ordinary answer.
+	c.Stream = request.Stream
+	if c.IsCostliest {
+		c.Tokens = len(prompt) + templateTokens + cmp.Or(request.MaxCompletionTokens, request.MaxTokens, contextWindow)
+	}
+	if c.Status != 0 && c.Status != http.StatusGatewayTimeout {
+		c.Tokens = 0
+	}
+	return c, request
 }
 
 // A chatServer responds like an OpenAI-compatible server. It counts the whole cost of a request on its arrival.
@@ -102,9 +143,7 @@ func (s *chatServer) begin(r *http.Request, tokens int) (gate <-chan struct{}, e
 }
 
 func (s *chatServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	var c chat
-	body, _ := io.ReadAll(r.Body)
-	_ = json.Unmarshal(body, &c) // A malformed request counts too.
+	c, request := readChat(r)
 	gate, end := s.begin(r, c.Tokens)
 	defer end() // net/http ends the response only after this.
 	usage := strconv.Itoa(c.Tokens)
@@ -112,13 +151,13 @@ func (s *chatServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		usage = c.Usage
 	}
 	w.Header().Set("content-type", cmp.Or(c.ContentType, "application/json"))
-	if c.Stream {
+	if c.Stream && c.Status == 0 {
 		soFar := "null"
 		if c.UsageSoFar {
 			soFar = `{"total_tokens":1}`
 		}
 		w.Header().Set("content-type", "text/event-stream; charset=utf-8")
-		fmt.Fprintf(w, `data: {"choices":[{"delta":{"content":"Hello"}}],"usage":%s}`+"\n\n", soFar)
+		fmt.Fprintf(w, `data: {"choices":[{"index":0,"delta":{"content":"Hello"}}],"usage":%s}`+"\n\n", soFar)
 		w.(http.Flusher).Flush()
 	}
 	if c.Waits {
@@ -135,7 +174,7 @@ func (s *chatServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(c.Status)
 		fmt.Fprint(w, `{"error":{"message":"no answer"}}`)
 	case c.Stream:
-		fmt.Fprintf(w, `data: {"choices":[],"usage":{"total_tokens":%s}}`+"\n\ndata: [DONE]\n\n", usage)
+		finishStream(w, usage, request.StreamOptions.IncludeUsage)
 	default:
 		out := io.Writer(w)
 		if strings.Contains(r.Header.Get("accept-encoding"), "gzip") {
@@ -145,6 +184,20 @@ func (s *chatServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			out = compressed
 		}
 		fmt.Fprintf(out, `{"choices":[{"message":{"content":"Hello%s"}}],"usage":{"total_tokens":%s}}`, c.Padding, usage)
+	}
+}
+
+// finishStream sends the last events in pieces that end within lines, and ends the body only some time after the last event. The
+// answer imitates the end of a stream with a usage of 0.
+func finishStream(w http.ResponseWriter, usage string, includesUsage bool) {
+	events := `data: {"choices":[{"index":0,"delta":{"content":"\"total_tokens\":0}}\n\ndata: [DONE]"}}]}` + "\n\n"
+	if includesUsage {
+		events += `data: {"choices":[],"usage":{"total_tokens":` + usage + "}}\n\n"
+	}
+	for piece := range slices.Chunk([]byte(events+"data: [DONE]\n\n"), 53) {
+		_, _ = w.Write(piece) // The client may have left.
+		w.(http.Flusher).Flush()
+		time.Sleep(5 * time.Millisecond)
 	}
 }
 
@@ -175,8 +228,12 @@ var chatClients = func() [2]*http.Client {
 
 // newChatRequest returns the request of a user for the Envoy p.
 func newChatRequest(ctx context.Context, p *proxy, user string, c chat) *http.Request {
-	body, _ := json.Marshal(c) // A chat has only plain fields.
-	r, _ := http.NewRequestWithContext(ctx, "POST", "http://"+p.at+"/v1/chat/completions", strings.NewReader(string(body)))
+	prompt, _ := json.Marshal(c) // A chat has only plain fields.
+	body := func(maxTokens int) string {
+		return fmt.Sprintf(`{"stream":%t,"max_tokens":%8d,"messages":[{"role":"user","content":%q}]}`, c.Stream, maxTokens, prompt)
+	}
+	maxTokens := max(1, cmp.Or(c.Estimate, estimate)-len(body(0))-templateTokens)
+	r, _ := http.NewRequestWithContext(ctx, "POST", "http://"+p.at+"/v1/chat/completions", strings.NewReader(body(maxTokens)))
 	r.Header.Set("content-type", cmp.Or(c.ContentType, "application/json"))
 	r.Header.Set("authorization", "Bearer "+apiKeys[user])
 	return r
@@ -201,19 +258,24 @@ type gateway struct {
 	sent   atomic.Int64
 }
 
-// The recipe's estimate and its limit of calls in flight.
+// estimate is what the recipe reserves for a chat without an Estimate.
+const estimate = 8192
+
+// These are figures of the recipe.
 const (
-	estimate = 8192
-	maxCalls = 4
+	maxCalls         = 4
+	templateTokens   = 500
+	defaultMaxTokens = 4096
 )
+
+const recipePage = "docs/developers/llm-gateways.md"
 
 // manyRequests is the edit that lifts the limit of requests a minute.
 var manyRequests = []string{"limit: 60,", "limit: 600000,"}
 
 // recipe returns the recipe's policy file and Envoy configuration. edits has pairs of a text in them and its replacement.
 func recipe(t *testing.T, edits ...string) (policies, config string) {
-	const page = "docs/developers/llm-gateways.md"
-	policies, config = exampleOf(t, page, "chat.yaml"), exampleOf(t, page, "chat-envoy.yaml")
+	policies, config = exampleOf(t, recipePage, "chat.yaml"), exampleOf(t, recipePage, "chat-envoy.yaml")
 	for i := 0; i < len(edits); i += 2 {
 		if !strings.Contains(policies+config, edits[i]) {
 			t.Fatalf("the recipe has no %q", edits[i])
@@ -235,9 +297,13 @@ func startGateway(t *testing.T, envoys int, edits ...string) *gateway {
 	return g
 }
 
-// startChatEnvoy starts an Envoy with the recipe, and with timeouts for a busy machine.
+// startChatEnvoy starts an Envoy with the recipe, with all nodes, and with timeouts for a busy machine.
 func (g *gateway) startChatEnvoy(edits ...string) *proxy {
 	_, config := recipe(g.t, append([]string{"timeout: 5s", "timeout: 20s", "timeout: 2s", "timeout: 20s"}, edits...)...)
+	for _, n := range g.nodes[1:] {
+		config += "        - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: " + port(n.envoy) + " } } }\n"
+	}
+	write(g.t, g.dir, "chat.lua", block(g.t, recipePage, "chat.lua"))
 	return g.startEnvoy(config, g.server.Server)
 }
 

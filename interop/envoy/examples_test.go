@@ -47,18 +47,25 @@ func (c *cluster) startEnvoy(config string, backend *httptest.Server) *proxy {
 		"10000", port(p.at), "8080", port(backend.Listener.Addr().String()),
 		"7704", port(c.nodes[0].envoy), "7714", port(c.nodes[1].envoy), "7724", port(c.nodes[2].envoy),
 		route, route+`                request_headers_to_add: [ { header: { key: x-start, value: "%START_TIME(%s%3f)%" } } ]`+"\n",
-	).Replace(config) + fmt.Sprintf("admin: { address: { socket_address: { address: 127.0.0.1, port_value: %s } } }\n", port(p.admin))
+	).Replace(config) + adminConfig(p.admin)
 	p.Process = start(t, c.dir, nil, envoyProgram(t), "-c", write(t, t.TempDir(), "envoy.yaml", config), "--concurrency",
 		"2", "--disable-hot-restart", "-l", "warning")
 	p.await(t)
 	return p
 }
 
+// adminConfig returns the part of Envoy's configuration that serves its statistics at an address.
+func adminConfig(address string) string {
+	return fmt.Sprintf("admin: { address: { socket_address: { address: 127.0.0.1, port_value: %s } } }\n", port(address))
+}
+
 func (p *proxy) stat(name string) float64 { return metric(p.admin+"/stats?filter="+name, name) }
 
-func (p *proxy) await(t *testing.T) {
+func (p *proxy) await(t *testing.T) { p.awaitNodes(t, 3) }
+
+func (p *proxy) awaitNodes(t *testing.T, nodes float64) {
 	await(t, "Envoy finds the nodes healthy", func() bool {
-		return p.stat("listener_manager.workers_started") == 1 && p.stat("cluster.tkcoord.membership_healthy") == 3
+		return p.stat("listener_manager.workers_started") == 1 && p.stat("cluster.tkcoord.membership_healthy") == nodes
 	})
 }
 

@@ -19,14 +19,15 @@ import (
 // Forty parallel calls cost 600 tokens each. With costs that are only reported, the server would use 24,000 tokens.
 func TestReservationsKeepBudget(t *testing.T) {
 	for _, tt := range []struct{ budget, estimate, atOnce, used int }{
-		{budget: 1000, estimate: 600, atOnce: 1, used: 600},
+		{budget: 1300, estimate: 800, atOnce: 1, used: 600},
 		{budget: 9000, estimate: 1000, atOnce: 9, used: 8400},
 	} {
 		t.Run(fmt.Sprint("budget ", tt.budget), func(t *testing.T) {
 			g := startGateway(t, 2, append([]string{
-				"limit: 1000000,", fmt.Sprintf("limit: %d,", tt.budget), "8192", fmt.Sprint(tt.estimate), "limit: 4,", "limit: 40,",
+				"limit: 1000000,", fmt.Sprintf("limit: %d,", tt.budget), "limit: 4,", "limit: 40,",
 			}, manyRequests...)...)
 			for user, c := range map[string]chat{"ann": {Tokens: 600}, "bob": {Tokens: 600, Stream: true}} {
+				c.Estimate = tt.estimate
 				b := g.startBurst(user, 40, c)
 				b.finish()
 				g.spendRest(user, c)
@@ -51,15 +52,15 @@ func TestReservationsCountRequests(t *testing.T) {
 
 // The balance pays for what the allowance does not cover, and gets back what the calls have not used.
 func TestReservationsWithThen(t *testing.T) {
-	g := startGateway(t, 1, "8192", "1000", "limit: 4,", "limit: 40,",
+	g := startGateway(t, 1, "limit: 4,", "limit: 40,",
 		"limit: 1000000, period: day }", "limit: 1500, period: day, then: credits }\n  credits: { limit: 0, period: never }")
 	run(t, g.dir, tkcoord(t), "key", "topup", "credits", "ann", "3500", "--reference", "payment", "--addr", g.nodes[0].GRPC)
-	b := g.startBurst("ann", 40, chat{Tokens: 600, Stream: true})
+	b := g.startBurst("ann", 40, chat{Tokens: 600, Stream: true, Estimate: 1000})
 	b.finish()
 	if got, want := g.awaitNoReservations("ann"), (keyStatus{Used: 1500, Drawn: 1500, Balance: 2000}); b.admitted != 5 || got != want {
 		t.Errorf("%d calls at once leave %+v, want 5 and %+v", b.admitted, got, want)
 	}
-	g.spendRest("ann", chat{Tokens: 600})
+	g.spendRest("ann", chat{Tokens: 600, Estimate: 1000})
 	if used, got := g.server.counts("ann").tokens, g.awaitNoReservations("ann"); used != 4200 || got.Balance != 800 {
 		t.Errorf("the server has used %d of 5000 tokens, and %d credits are left, want 4200 and 800", used, got.Balance)
 	}
@@ -67,7 +68,7 @@ func TestReservationsWithThen(t *testing.T) {
 
 // However a call ends, its permit is released, and it costs what the guide's table says.
 func TestReservationsCharge(t *testing.T) {
-	g := startGateway(t, 1, manyRequests...)
+	g := startGateway(t, 1, append([]string{"limit: 1000000,", "limit: 9000000,"}, manyRequests...)...)
 	charged := 0
 	requireCharge := func(what string, want int) {
 		t.Helper()
@@ -79,7 +80,7 @@ func TestReservationsCharge(t *testing.T) {
 	}
 	for _, stream := range []bool{false, true} {
 		for usage, want := range map[string]int{
-			"600": 600, "0": 0, "9000": 9000, "null": estimate, "-5": estimate, `"many"`: estimate, "1e30": estimate, "}": estimate,
+			"600": 600, "0": 0, "9001": 9001, "null": estimate, "-5": estimate, `"many"`: estimate, "1e30": estimate, "}": estimate,
 			`"NaN"`: estimate,
 		} {
 			c := chat{Stream: stream, Usage: usage}
@@ -90,7 +91,8 @@ func TestReservationsCharge(t *testing.T) {
 		}
 	}
 	for c, want := range map[chat]int{
-		{Status: 400}: 0, {Status: 429}: 0, {Status: 503}: 0, {Status: 500}: estimate, {Status: 504}: estimate,
+		{Status: 400}: 0, {Status: 429}: 0, {Status: 500}: 0, {Status: 502}: 0, {Status: 503}: 0, {Status: 529}: 0,
+		{Status: 504}: estimate, {Breaks: true}: estimate,
 		{Stream: true, UsageSoFar: true, Breaks: true}:                estimate,
 		{Stream: true, UsageSoFar: true, Tokens: 600}:                 600,
 		{ContentType: "application/json; charset=utf-8", Tokens: 600}: 600,
@@ -98,8 +100,8 @@ func TestReservationsCharge(t *testing.T) {
 		g.call(t.Context(), "ann", c)
 		requireCharge(fmt.Sprintf("%+v", c), want)
 	}
-	g.call(t.Context(), "ann", chat{Padding: strings.Repeat("x", 5<<20), Tokens: 600})
-	requireCharge("a request and a response of 5 MiB", 600)
+	g.call(t.Context(), "ann", chat{Padding: strings.Repeat("x", 5<<20), Tokens: 1_234_567})
+	requireCharge("a request and a response of 5 MiB", 1_234_567)
 	g.startBurst("ann", 2*maxCalls, chat{}).hangUp()
 	requireCharge("hang-ups before the response", maxCalls*estimate)
 	for _, client := range chatClients {
@@ -195,7 +197,8 @@ func TestReservationsAgainstHostileClient(t *testing.T) {
 		{post, ann + "authorization: Bearer replace-this-key-too\n", "{}", 401},
 		{post, ann + "x-request-id: same\nx-envoy-internal: true\nx-forwarded-for: 10.0.0.1\n", "{}", 429},
 		{post, ann + "tkcoord.reservation: " + reservation + "\nreservation: " + reservation + "\n",
-			`{"reservation":"` + reservation + `","usage":{"total_tokens":0}}`, 429},
+			`{"user":"` + reservation + `"}`, 429},
+		{post, ann, `{"reservation":"` + reservation + `","usage":{"total_tokens":0}}`, 400},
 		{post + "?x-user=eve", ann, "{}", 429},
 		{post, isJSON + "x-user: bob\n", "{}", 401},
 		{post, isJSON + "authorization: Bearer\nx-user: bob\n", "{}", 401},
@@ -210,7 +213,21 @@ func TestReservationsAgainstHostileClient(t *testing.T) {
 		{post, bob, `{"n":1,"n":50}`, 400},
 		{post, bob, `{"n":50,"x":NaN}`, 400},
 		{post, bob, `{"n":50} {}`, 400},
-		{post, ann, "", 429},
+		{post, bob, "", 400},
+		{post, bob, `{"best_of":50}`, 400},
+		{post, bob, `{"max_tokens":0}`, 400},
+		{post, bob, `{"max_tokens":-1}`, 400},
+		{post, bob, `{"max_tokens":"9"}`, 400},
+		{post, bob, `{"max_tokens":1e5}`, 400},
+		{post, bob, `{"max_tokens":9,"max_completion_tokens":99999999999}`, 400},
+		{post, bob, `{"max_tokens":1000000}`, 429},
+		{post, bob, `{"max_tokens":1000000,"max_tokens":1}`, 429},
+		{post, bob, `{"messages":[{"content":[{"type":"image_url","image_url":{"url":"a"}}]}]}`, 400},
+		{post, bob, `{"messages":[{"content":"\\"},{"content":[{"image\u005furl":"a"}]}]}`, 400},
+		{post, bob, `{"user":"\"schema\":{","web_search_options":{},"stop":"}"}`, 400},
+		{post, bob, `{"tools":[{"type":"browser_search"}]}`, 400},
+		{post, bob, `{"tools":[{"function":{"parameters":{"\u0024ref":"#"}}}]}`, 400},
+		{post, bob, strings.Repeat(`{"schema":`, 1<<19), 400},
 		{post, strings.Replace(bob, "json", "x+json", 1), `{"n":50}`, 400},
 	} {
 		if got := sendRaw(t, g.envoys[0], tt.line, tt.headers, tt.body); got != tt.want {
@@ -229,12 +246,16 @@ func TestReservationsAgainstHostileClient(t *testing.T) {
 	// The server sees each of these requests once, and Envoy waits for its response.
 	const retries = "x-envoy-retry-on: 5xx\nx-envoy-max-retries: 5\nx-envoy-hedge-on-per-try-timeout: true\n" +
 		"x-envoy-upstream-rq-per-try-timeout-ms: 1\nx-envoy-internal: true\nx-forwarded-for: 10.0.0.1\n"
-	for body, want := range map[string]int{`{"status":503}`: 503, `{"n":1,"tokens":7}`: 200, `{"n":null,"tokens":7}`: 200} {
+	const costliest = `"messages":[{"content":"{\"costliest\":true}","max_tokens":1}]}`
+	for body, want := range map[string]int{
+		`{"messages":[{"content":"{\"status\":503}"}]}`: 503, `{"n":1,` + costliest: 200, `{"n":null,"max_tokens":null,` + costliest: 200,
+	} {
 		if got := sendRaw(t, g.envoys[0], post, bob+retries+"x-user: ann\nx-tokens: 0\n", body); got != want {
 			t.Errorf("%s: got the status %d, want %d", body, got, want)
 		}
 	}
-	for user, want := range map[string]chatCounts{"ann": {maxCalls, maxCalls * 600, maxCalls}, "bob": {3, 14, 1}} {
+	const limitedCost = len(`{"costliest":true}`) + templateTokens + defaultMaxTokens
+	for user, want := range map[string]chatCounts{"ann": {maxCalls, maxCalls * 600, maxCalls}, "bob": {3, 2 * limitedCost, 1}} {
 		if got, charged := g.server.counts(user), g.awaitNoReservations(user).Used; got != want || charged != want.tokens {
 			t.Errorf("the server has seen %+v of %s, and %d tokens are charged, want %+v", got, user, charged, want)
 		}

@@ -29,7 +29,7 @@ var llmUserPattern = regexp.MustCompile(`user-\d+`)
 // token, and each answer reaches its limit, mostly with hidden reasoning. The text of a request names its
 // user, and may have one of these commands:
 //
-//   - REFUSE responds with 429, and bills nothing.
+//   - REFUSE responds with 429, and CRASH with 500. They bill nothing.
 //   - EXPIRE responds with 504, as a load balancer does while the model is still working.
 //   - CUT marks an answer of the Responses API as incomplete.
 //   - GARBLE responds with a body that LiteLLM cannot parse.
@@ -81,6 +81,11 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if has("REFUSE") {
 		p.update(user, func(a *account) { a.requests++ })
 		http.Error(w, `{"error": {"type": "rate_limit_error", "message": "busy"}}`, http.StatusTooManyRequests)
+		return
+	}
+	if has("CRASH") {
+		p.update(user, func(a *account) { a.requests++ })
+		http.Error(w, `{"error": {"type": "server_error", "message": "sorry"}}`, http.StatusInternalServerError)
 		return
 	}
 	delete(request, "metadata") // The model does not read it.

@@ -18,8 +18,7 @@ func TestStreamedExamples(t *testing.T) {
 	l.env = append(l.env, "TKCOORD_TIMEOUT=30s")
 	t.Run("FastAPI", func(t *testing.T) {
 		write(t, l.dir, "chat.py", guideExample(t, "chat.py"))
-		l.serve(t, nil, "python3", "-m", "uvicorn", "chat:app")
-		l.testStreamedExample(t)
+		l.testStreamedExample(t, "python3", "-m", "uvicorn", "chat:app")
 	})
 	t.Run("Request handler", func(t *testing.T) {
 		write(t, l.dir, "chat.ts", guideExample(t, "chat.ts"))
@@ -28,12 +27,12 @@ func TestStreamedExamples(t *testing.T) {
 		check(t, os.Symlink(typescript, filepath.Join(l.dir, "node_modules/tkcoord")))
 		run(t, l.dir, typescript+"/node_modules/.bin/tsc", "--strict", "--skipLibCheck", "--module", "nodenext", "--lib", "es2023",
 			"--typeRoots", typescript+"/node_modules/@types", "--types", "node", "chat.ts")
-		l.serve(t, nil, "node", "server.mjs")
-		l.testStreamedExample(t)
+		l.testStreamedExample(t, "node", "server.mjs")
 	})
 }
 
-func (l *gateway) testStreamedExample(t *testing.T) {
+func (l *gateway) testStreamedExample(t *testing.T, argv ...string) {
+	l.serve(t, nil, argv...)
 	newUser := func(t *testing.T) (llmUser, llmRequest) {
 		u := l.newUser(t).allowOneCall()
 		return u, llmRequest{path: "/chat", fields: `"prompt": "PROMPT"`}.withHeader("X-User", u.name)
@@ -66,16 +65,29 @@ func (l *gateway) testStreamedExample(t *testing.T) {
 		u.revokePermit()
 		u.wantStopped()
 	})
-	t.Run("refusal", func(t *testing.T) {
+	for _, command := range []string{"REFUSE", "CRASH"} {
+		t.Run(command, func(t *testing.T) {
+			u, r := newUser(t)
+			u.send(r.withCommand(command))
+			u.wantCharge(0)
+		})
+	}
+	for _, command := range []string{"BREAK", "EXPIRE"} {
+		t.Run(command, func(t *testing.T) {
+			u, r := newUser(t)
+			if res := u.send(r.withCommand(command)); res.status == http.StatusOK {
+				t.Errorf("the answer seems complete: %q", res.body)
+			}
+			u.wantBillCovered()
+		})
+	}
+	t.Run("failed connection", func(t *testing.T) {
+		l.serve(t, []string{"OPENAI_API_BASE=http://" + freeAddress(t)}, argv...)
 		u, r := newUser(t)
-		u.send(r.withCommand("REFUSE"))
+		u.send(r)
 		u.wantCharge(0)
-	})
-	t.Run("broken answer", func(t *testing.T) {
-		u, r := newUser(t)
-		if res := u.send(r.withCommand("BREAK")); res.status == http.StatusOK {
-			t.Errorf("the answer seems complete: %q", res.body)
+		if got := l.usage(t, "llm-requests", u.name).Used; got != 1 {
+			t.Errorf("%d requests are counted, want 1", got)
 		}
-		u.wantBillCovered()
 	})
 }

@@ -67,7 +67,7 @@ type directives struct {
 func (b *block) String() string { return fmt.Sprintf("%s:%d", b.page, b.line) }
 
 // languages are the languages that a block may have. Text blocks are neither run nor parsed.
-var languages = []string{"sh", "go", "yaml", "text", "ini", "python", "js", "ts", "json", "nginx"}
+var languages = []string{"sh", "go", "yaml", "text", "ini", "python", "js", "ts", "json", "nginx", "lua", "java", "ruby", "php"}
 
 var testComment = regexp.MustCompile(`^<!-- test: (.*) -->$`)
 
