@@ -7,5 +7,5 @@ policies:
     period: 1200ms
     maxDelay: 30s
     windows:
-      quota: { strategy: slidingWindowLog, limit: 100, period: 61s }
+      quota: { strategy: slidingWindowLog, limit: 100, period: 62s }
       daily: { limit: 9990, period: day, timezone: UTC }

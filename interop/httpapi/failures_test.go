@@ -39,6 +39,7 @@ func TestClientFailures(t *testing.T) {
 		{"responses without a decision", testUndecided},
 		{"one response without a decision", testUndecidedOnce},
 		{"partner", testPartner},
+		{"table for partners", testPartnerTable},
 		{"flood", testFlood},
 		{"renewed token", testRenewedToken},
 		{"renewed certificate", testRenewedCertificate},

@@ -109,7 +109,7 @@ func testPartner(t *testing.T, c *cluster) {
 // wantPartnerRespected has the applications and a Go program call the partner before, during and after a fault.
 func wantPartnerRespected(t *testing.T, c *cluster, apps applications, fault func()) {
 	recipe := read(t, "examples/partner/policies.yaml")
-	recipe = strings.Replace(recipe, "limit: 100, period: 61s", fmt.Sprintf("limit: %d, period: 11s", partnerQuota), 1)
+	recipe = strings.Replace(recipe, "limit: 100, period: 62s", fmt.Sprintf("limit: %d, period: 11s", partnerQuota), 1)
 	check(t, c.Run(t.Context(), "policy", "apply", "--yes", "-f", write(t, c.dir, "partner.yaml", recipe)))
 	p := &partner{byClient: map[string]int{}, refusedAt: map[string]time.Time{}}
 	provider := httptest.NewServer(p)

@@ -49,6 +49,11 @@ async def work_async(url: str, wait_ms: int) -> None:
             await async_client.pause("partner", "our-account", retry_after)
 
 
+@async_app.get("/turn")
+async def wait_for_turn(policy: str, key: str, cost: int) -> int | None:
+    return (await async_client.wait(policy, key, cost=cost, max_wait=math.inf)).charged_at_ms
+
+
 def get_key(key: str) -> str:
     return key
 

@@ -54,6 +54,10 @@ express()
     rateLimit("paid", { key, cost, refundIf: (status) => status >= 500 }),
     (req, res) => res.status(req.query.fails === "true" ? 500 : 200).end(),
   )
+  .get("/turn", async (req, res) => {
+    const options = { cost: cost(req), maxWaitMs: Infinity };
+    res.json((await client.wait(String(req.query.policy), key(req), options)).chargedAtMs);
+  })
   // This route compiles only if middleware leaves the type of its parameter alone.
   .get("/:operation", rateLimit("units", { skip: true }), async (req, res) => {
     await operations[req.params.operation]?.(req);
