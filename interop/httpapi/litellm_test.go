@@ -108,9 +108,14 @@ func TestInstallLiteLLM(t *testing.T) { installLiteLLM(t) }
 
 // guideExample returns the block of code that the guide to LLM gateways asks its reader to save under a name.
 func guideExample(t *testing.T, name string) string {
-	_, rest, isFound := strings.Cut(read(t, "docs/developers/llm-gateways.md"), "`"+name+"`")
+	return pageExample(t, "docs/developers/llm-gateways.md", name)
+}
+
+// pageExample returns the first block of code after a page has mentioned the name of a file.
+func pageExample(t *testing.T, page, name string) string {
+	_, rest, isFound := strings.Cut(read(t, page), "`"+name+"`")
 	if !isFound {
-		t.Fatalf("the guide has no file %s", name)
+		t.Fatalf("%s has no file %s", page, name)
 	}
 	_, rest, _ = strings.Cut(rest, "\n```")
 	_, rest, _ = strings.Cut(rest, "\n")
