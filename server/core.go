@@ -43,7 +43,8 @@ func (s *Server) openCore() error {
 		Node: s.node, Catalog: s.catalog, Router: s.router, Parent: parent, Log: s.log,
 		Gate: s.guard.Gate(), Waiters: pools.Waiters, Scans: pools.Scans, MonitorStreams: pools.MonitorStreams, Fail: s.cfg.Fail,
 		TLS: s.cfg.GRPCTLS, Callers: s.cfg.Callers, IsAuthDisabled: s.guard.IsAuthDisabled(), DrainReplaced: s.guard.DrainReplaced,
-		Files: s.cfg.Files, PolicyFile: s.cfg.PolicyFile, Journal: s.journal, JournalRecord: s.journalRecord, Backups: s.backups,
+		ListRefusals: s.guard.RefusalsOfApplications,
+		Files:        s.cfg.Files, PolicyFile: s.cfg.PolicyFile, Journal: s.journal, JournalRecord: s.journalRecord, Backups: s.backups,
 		Hub: s.hub, Recorder: s.recorder, Monitor: s.cfg.Monitor, MonitorSecrets: s.cfg.MonitorSecrets,
 	})
 	return nil
@@ -112,7 +113,10 @@ func (s *Server) openAPI() error {
 func (s *Server) newConsole() *console.Console {
 	cfg := console.Config{Guard: s.guard, Services: s.services, Log: s.log, Node: func() console.Node {
 		_, hasLeader := s.node.Leader()
-		return console.Node{Name: s.node.ID(), Cluster: s.node.Cluster(), HasLeader: hasLeader, ClockMs: int64(s.node.ClusterTime())}
+		return console.Node{
+			Name: s.node.ID(), Cluster: s.node.Cluster(), HasLeader: hasLeader, IsStandalone: s.node.IsStandalone(),
+			ClockMs: int64(s.node.ClusterTime()),
+		}
 	}}
 	if s.cfg.Callers != nil {
 		cfg.SessionSecret = s.cfg.Callers.NodeToken

@@ -17,6 +17,7 @@ func (s *Server) openEnvoy() (err error) {
 		Tap:           s.guard.Tap,
 		Registrar:     s.guard.Registrar,
 		CountResponse: s.guard.CountResponse,
+		NoteMistake:   s.guard.NoteEnvoyMistake,
 		Policies:      s.catalog.Policies,
 		Clock:         s.node.ClusterTime,
 		Decide:        s.services.Decider().Decide,

@@ -61,8 +61,6 @@ type RefusedResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the node.
 	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// True if the node refuses such calls. Otherwise it allows and only counts them.
-	Enforced bool `protobuf:"varint,2,opt,name=enforced,proto3" json:"enforced,omitempty"`
 	// At most 1000 entries, most recent first.
 	Refusals []*Refusal `protobuf:"bytes,3,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	// At most 100 entries for each listener, most recent first.
@@ -106,13 +104,6 @@ func (x *RefusedResponse) GetNodeId() string {
 		return x.NodeId
 	}
 	return ""
-}
-
-func (x *RefusedResponse) GetEnforced() bool {
-	if x != nil {
-		return x.Enforced
-	}
-	return false
 }
 
 func (x *RefusedResponse) GetRefusals() []*Refusal {
@@ -228,105 +219,6 @@ func (x *FailedHandshake) GetLastMs() int64 {
 	return 0
 }
 
-// Refusal counts the refused calls of one caller to one method.
-type Refusal struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name in the caller's certificate or token. It is empty if the caller presented neither.
-	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Role string `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
-	// The caller's address in its latest call.
-	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
-	// The full name of the method, such as /tkcoord.v1.Admin/ApplyPolicies.
-	Method string `protobuf:"bytes,4,opt,name=method,proto3" json:"method,omitempty"`
-	// Why the call is not allowed, and how to allow it.
-	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
-	// The number of refused calls.
-	Calls int64 `protobuf:"varint,6,opt,name=calls,proto3" json:"calls,omitempty"`
-	// The time of the latest call, in Unix milliseconds on the node's wall clock.
-	LastMs        int64 `protobuf:"varint,7,opt,name=last_ms,json=lastMs,proto3" json:"last_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Refusal) Reset() {
-	*x = Refusal{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Refusal) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Refusal) ProtoMessage() {}
-
-func (x *Refusal) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
-func (*Refusal) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *Refusal) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *Refusal) GetRole() string {
-	if x != nil {
-		return x.Role
-	}
-	return ""
-}
-
-func (x *Refusal) GetAddress() string {
-	if x != nil {
-		return x.Address
-	}
-	return ""
-}
-
-func (x *Refusal) GetMethod() string {
-	if x != nil {
-		return x.Method
-	}
-	return ""
-}
-
-func (x *Refusal) GetReason() string {
-	if x != nil {
-		return x.Reason
-	}
-	return ""
-}
-
-func (x *Refusal) GetCalls() int64 {
-	if x != nil {
-		return x.Calls
-	}
-	return 0
-}
-
-func (x *Refusal) GetLastMs() int64 {
-	if x != nil {
-		return x.LastMs
-	}
-	return 0
-}
-
 type CertificatesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -335,7 +227,7 @@ type CertificatesRequest struct {
 
 func (x *CertificatesRequest) Reset() {
 	*x = CertificatesRequest{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -347,7 +239,7 @@ func (x *CertificatesRequest) String() string {
 func (*CertificatesRequest) ProtoMessage() {}
 
 func (x *CertificatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -360,7 +252,7 @@ func (x *CertificatesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificatesRequest.ProtoReflect.Descriptor instead.
 func (*CertificatesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{3}
 }
 
 type CertificatesResponse struct {
@@ -383,7 +275,7 @@ type CertificatesResponse struct {
 
 func (x *CertificatesResponse) Reset() {
 	*x = CertificatesResponse{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -395,7 +287,7 @@ func (x *CertificatesResponse) String() string {
 func (*CertificatesResponse) ProtoMessage() {}
 
 func (x *CertificatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -408,7 +300,7 @@ func (x *CertificatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificatesResponse.ProtoReflect.Descriptor instead.
 func (*CertificatesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *CertificatesResponse) GetNodeId() string {
@@ -475,7 +367,7 @@ type ConnectedCertificate struct {
 
 func (x *ConnectedCertificate) Reset() {
 	*x = ConnectedCertificate{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -487,7 +379,7 @@ func (x *ConnectedCertificate) String() string {
 func (*ConnectedCertificate) ProtoMessage() {}
 
 func (x *ConnectedCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -500,7 +392,7 @@ func (x *ConnectedCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectedCertificate.ProtoReflect.Descriptor instead.
 func (*ConnectedCertificate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ConnectedCertificate) GetName() string {
@@ -567,7 +459,7 @@ type DiagnosticsRequest struct {
 
 func (x *DiagnosticsRequest) Reset() {
 	*x = DiagnosticsRequest{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +471,7 @@ func (x *DiagnosticsRequest) String() string {
 func (*DiagnosticsRequest) ProtoMessage() {}
 
 func (x *DiagnosticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +484,7 @@ func (x *DiagnosticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnosticsRequest.ProtoReflect.Descriptor instead.
 func (*DiagnosticsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{6}
 }
 
 type DiagnosticsResponse struct {
@@ -628,7 +520,7 @@ type DiagnosticsResponse struct {
 
 func (x *DiagnosticsResponse) Reset() {
 	*x = DiagnosticsResponse{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -640,7 +532,7 @@ func (x *DiagnosticsResponse) String() string {
 func (*DiagnosticsResponse) ProtoMessage() {}
 
 func (x *DiagnosticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -653,7 +545,7 @@ func (x *DiagnosticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnosticsResponse.ProtoReflect.Descriptor instead.
 func (*DiagnosticsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DiagnosticsResponse) GetCertificates() []*CertificateExpiry {
@@ -749,7 +641,7 @@ type ExpiringRule struct {
 
 func (x *ExpiringRule) Reset() {
 	*x = ExpiringRule{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -761,7 +653,7 @@ func (x *ExpiringRule) String() string {
 func (*ExpiringRule) ProtoMessage() {}
 
 func (x *ExpiringRule) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -774,7 +666,7 @@ func (x *ExpiringRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiringRule.ProtoReflect.Descriptor instead.
 func (*ExpiringRule) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ExpiringRule) GetDomain() string {
@@ -829,7 +721,7 @@ type Listener struct {
 
 func (x *Listener) Reset() {
 	*x = Listener{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -841,7 +733,7 @@ func (x *Listener) String() string {
 func (*Listener) ProtoMessage() {}
 
 func (x *Listener) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -854,7 +746,7 @@ func (x *Listener) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Listener.ProtoReflect.Descriptor instead.
 func (*Listener) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Listener) GetName() string {
@@ -902,7 +794,7 @@ type ExpiringCaller struct {
 
 func (x *ExpiringCaller) Reset() {
 	*x = ExpiringCaller{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -914,7 +806,7 @@ func (x *ExpiringCaller) String() string {
 func (*ExpiringCaller) ProtoMessage() {}
 
 func (x *ExpiringCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -927,7 +819,7 @@ func (x *ExpiringCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiringCaller.ProtoReflect.Descriptor instead.
 func (*ExpiringCaller) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ExpiringCaller) GetName() string {
@@ -979,7 +871,7 @@ type CertificateExpiry struct {
 
 func (x *CertificateExpiry) Reset() {
 	*x = CertificateExpiry{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -991,7 +883,7 @@ func (x *CertificateExpiry) String() string {
 func (*CertificateExpiry) ProtoMessage() {}
 
 func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1004,7 +896,7 @@ func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateExpiry.ProtoReflect.Descriptor instead.
 func (*CertificateExpiry) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CertificateExpiry) GetCertificate() string {
@@ -1033,11 +925,10 @@ var File_tkcoord_v1_access_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/access.proto\x12\n" +
-	"tkcoord.v1\"\x10\n" +
-	"\x0eRefusedRequest\"\xb4\x01\n" +
+	"tkcoord.v1\x1a\x18tkcoord/v1/traffic.proto\"\x10\n" +
+	"\x0eRefusedRequest\"\x98\x01\n" +
 	"\x0fRefusedResponse\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1a\n" +
-	"\benforced\x18\x02 \x01(\bR\benforced\x12/\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12/\n" +
 	"\brefusals\x18\x03 \x03(\v2\x13.tkcoord.v1.RefusalR\brefusals\x12;\n" +
 	"\n" +
 	"handshakes\x18\x04 \x03(\v2\x1b.tkcoord.v1.FailedHandshakeR\n" +
@@ -1049,14 +940,6 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x06 \x01(\x03R\x05count\x12\x17\n" +
-	"\alast_ms\x18\a \x01(\x03R\x06lastMs\"\xaa\x01\n" +
-	"\aRefusal\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04role\x18\x02 \x01(\tR\x04role\x12\x18\n" +
-	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x16\n" +
-	"\x06method\x18\x04 \x01(\tR\x06method\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
-	"\x05calls\x18\x06 \x01(\x03R\x05calls\x12\x17\n" +
 	"\alast_ms\x18\a \x01(\x03R\x06lastMs\"\x15\n" +
 	"\x13CertificatesRequest\"\x89\x02\n" +
 	"\x14CertificatesResponse\x12\x17\n" +
@@ -1133,36 +1016,36 @@ func file_tkcoord_v1_access_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_access_proto_rawDescData
 }
 
-var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_tkcoord_v1_access_proto_goTypes = []any{
 	(*RefusedRequest)(nil),       // 0: tkcoord.v1.RefusedRequest
 	(*RefusedResponse)(nil),      // 1: tkcoord.v1.RefusedResponse
 	(*FailedHandshake)(nil),      // 2: tkcoord.v1.FailedHandshake
-	(*Refusal)(nil),              // 3: tkcoord.v1.Refusal
-	(*CertificatesRequest)(nil),  // 4: tkcoord.v1.CertificatesRequest
-	(*CertificatesResponse)(nil), // 5: tkcoord.v1.CertificatesResponse
-	(*ConnectedCertificate)(nil), // 6: tkcoord.v1.ConnectedCertificate
-	(*DiagnosticsRequest)(nil),   // 7: tkcoord.v1.DiagnosticsRequest
-	(*DiagnosticsResponse)(nil),  // 8: tkcoord.v1.DiagnosticsResponse
-	(*ExpiringRule)(nil),         // 9: tkcoord.v1.ExpiringRule
-	(*Listener)(nil),             // 10: tkcoord.v1.Listener
-	(*ExpiringCaller)(nil),       // 11: tkcoord.v1.ExpiringCaller
-	(*CertificateExpiry)(nil),    // 12: tkcoord.v1.CertificateExpiry
+	(*CertificatesRequest)(nil),  // 3: tkcoord.v1.CertificatesRequest
+	(*CertificatesResponse)(nil), // 4: tkcoord.v1.CertificatesResponse
+	(*ConnectedCertificate)(nil), // 5: tkcoord.v1.ConnectedCertificate
+	(*DiagnosticsRequest)(nil),   // 6: tkcoord.v1.DiagnosticsRequest
+	(*DiagnosticsResponse)(nil),  // 7: tkcoord.v1.DiagnosticsResponse
+	(*ExpiringRule)(nil),         // 8: tkcoord.v1.ExpiringRule
+	(*Listener)(nil),             // 9: tkcoord.v1.Listener
+	(*ExpiringCaller)(nil),       // 10: tkcoord.v1.ExpiringCaller
+	(*CertificateExpiry)(nil),    // 11: tkcoord.v1.CertificateExpiry
+	(*Refusal)(nil),              // 12: tkcoord.v1.Refusal
 }
 var file_tkcoord_v1_access_proto_depIdxs = []int32{
-	3,  // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
+	12, // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
 	2,  // 1: tkcoord.v1.RefusedResponse.handshakes:type_name -> tkcoord.v1.FailedHandshake
-	6,  // 2: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
-	12, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
-	11, // 4: tkcoord.v1.DiagnosticsResponse.expiring_callers:type_name -> tkcoord.v1.ExpiringCaller
-	10, // 5: tkcoord.v1.DiagnosticsResponse.listeners:type_name -> tkcoord.v1.Listener
-	9,  // 6: tkcoord.v1.DiagnosticsResponse.expiring_rules:type_name -> tkcoord.v1.ExpiringRule
+	5,  // 2: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
+	11, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
+	10, // 4: tkcoord.v1.DiagnosticsResponse.expiring_callers:type_name -> tkcoord.v1.ExpiringCaller
+	9,  // 5: tkcoord.v1.DiagnosticsResponse.listeners:type_name -> tkcoord.v1.Listener
+	8,  // 6: tkcoord.v1.DiagnosticsResponse.expiring_rules:type_name -> tkcoord.v1.ExpiringRule
 	0,  // 7: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
-	4,  // 8: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
-	7,  // 9: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
+	3,  // 8: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
+	6,  // 9: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
 	1,  // 10: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
-	5,  // 11: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
-	8,  // 12: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
+	4,  // 11: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
+	7,  // 12: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
 	10, // [10:13] is the sub-list for method output_type
 	7,  // [7:10] is the sub-list for method input_type
 	7,  // [7:7] is the sub-list for extension type_name
@@ -1175,13 +1058,14 @@ func file_tkcoord_v1_access_proto_init() {
 	if File_tkcoord_v1_access_proto != nil {
 		return
 	}
+	file_tkcoord_v1_traffic_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_access_proto_rawDesc), len(file_tkcoord_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

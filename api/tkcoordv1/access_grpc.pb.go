@@ -30,8 +30,9 @@ const (
 //
 // Access lets operators inspect the access control and the setup of one node.
 type AccessClient interface {
-	// Refused lists the calls that this node has refused since it started because the caller's role
-	// does not allow them. With --roles warn, it lists the calls that the node would have refused.
+	// Refused lists the calls that this node has refused since it started, because the caller's role
+	// does not allow them or because an application's request was invalid. With --roles warn, it also
+	// lists the calls that the node would have refused.
 	// It also lists the failed handshakes on all listeners. Each node knows only its own callers.
 	Refused(ctx context.Context, in *RefusedRequest, opts ...grpc.CallOption) (*RefusedResponse, error)
 	// Certificates lists the client certificates on this node's open gRPC connections, including
@@ -86,8 +87,9 @@ func (c *accessClient) Diagnostics(ctx context.Context, in *DiagnosticsRequest, 
 //
 // Access lets operators inspect the access control and the setup of one node.
 type AccessServer interface {
-	// Refused lists the calls that this node has refused since it started because the caller's role
-	// does not allow them. With --roles warn, it lists the calls that the node would have refused.
+	// Refused lists the calls that this node has refused since it started, because the caller's role
+	// does not allow them or because an application's request was invalid. With --roles warn, it also
+	// lists the calls that the node would have refused.
 	// It also lists the failed handshakes on all listeners. Each node knows only its own callers.
 	Refused(context.Context, *RefusedRequest) (*RefusedResponse, error)
 	// Certificates lists the client certificates on this node's open gRPC connections, including

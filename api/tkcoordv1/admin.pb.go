@@ -2293,8 +2293,11 @@ type GetTrafficResponse struct {
 	// the query names no policy.
 	WorstOvershoot       int64  `protobuf:"varint,5,opt,name=worst_overshoot,json=worstOvershoot,proto3" json:"worst_overshoot,omitempty"`
 	WorstOvershootPolicy string `protobuf:"bytes,6,opt,name=worst_overshoot_policy,json=worstOvershootPolicy,proto3" json:"worst_overshoot_policy,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The calls of applications that the nodes have refused in the last ten minutes, if the query names
+	// no policy. Equal entries of several nodes are added up, and the most frequent come first.
+	Refusals      []*Refusal `protobuf:"bytes,7,rep,name=refusals,proto3" json:"refusals,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetTrafficResponse) Reset() {
@@ -2367,6 +2370,13 @@ func (x *GetTrafficResponse) GetWorstOvershootPolicy() string {
 		return x.WorstOvershootPolicy
 	}
 	return ""
+}
+
+func (x *GetTrafficResponse) GetRefusals() []*Refusal {
+	if x != nil {
+		return x.Refusals
+	}
+	return nil
 }
 
 type GetActivityRequest struct {
@@ -8260,14 +8270,15 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\bpolicies\x18\x01 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12\x18\n" +
 	"\amatches\x18\x02 \x01(\rR\amatches\"C\n" +
 	"\x11GetTrafficRequest\x12.\n" +
-	"\x05query\x18\x01 \x01(\v2\x18.tkcoord.v1.TrafficQueryR\x05query\"\x9a\x02\n" +
+	"\x05query\x18\x01 \x01(\v2\x18.tkcoord.v1.TrafficQueryR\x05query\"\xcb\x02\n" +
 	"\x12GetTrafficResponse\x123\n" +
 	"\atraffic\x18\x01 \x01(\v2\x19.tkcoord.v1.RecentTrafficR\atraffic\x12\x19\n" +
 	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x12#\n" +
 	"\rmissing_nodes\x18\x03 \x03(\tR\fmissingNodes\x120\n" +
 	"\x14keys_withheld_reason\x18\x04 \x01(\tR\x12keysWithheldReason\x12'\n" +
 	"\x0fworst_overshoot\x18\x05 \x01(\x03R\x0eworstOvershoot\x124\n" +
-	"\x16worst_overshoot_policy\x18\x06 \x01(\tR\x14worstOvershootPolicy\"\x14\n" +
+	"\x16worst_overshoot_policy\x18\x06 \x01(\tR\x14worstOvershootPolicy\x12/\n" +
+	"\brefusals\x18\a \x03(\v2\x13.tkcoord.v1.RefusalR\brefusals\"\x14\n" +
 	"\x12GetActivityRequest\")\n" +
 	"\x13GetActivityResponse\x12\x12\n" +
 	"\x04json\x18\x01 \x01(\tR\x04json\"q\n" +
@@ -8896,7 +8907,8 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*Leader)(nil),                      // 107: tkcoord.v1.Leader
 	(*TrafficQuery)(nil),                // 108: tkcoord.v1.TrafficQuery
 	(*RecentTraffic)(nil),               // 109: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 110: tkcoord.v1.ShareTerms
+	(*Refusal)(nil),                     // 110: tkcoord.v1.Refusal
+	(*ShareTerms)(nil),                  // 111: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	3,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
@@ -8916,126 +8928,127 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	43,  // 14: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
 	108, // 15: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
 	109, // 16: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
-	33,  // 17: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	101, // 18: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
-	43,  // 19: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	45,  // 20: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	62,  // 21: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	42,  // 22: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	39,  // 23: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	41,  // 24: tkcoord.v1.Policy.concurrency:type_name -> tkcoord.v1.Concurrency
-	38,  // 25: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	104, // 26: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	105, // 27: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
-	35,  // 28: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
-	40,  // 29: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
-	35,  // 30: tkcoord.v1.Policy.fallback:type_name -> tkcoord.v1.Policy
-	36,  // 31: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
-	35,  // 32: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	44,  // 33: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	110, // 34: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	50,  // 35: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	51,  // 36: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	51,  // 37: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
-	51,  // 38: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
-	54,  // 39: tkcoord.v1.GetFairSharesResponse.fair_shares:type_name -> tkcoord.v1.TenantFairShare
-	35,  // 40: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	35,  // 41: tkcoord.v1.PreviewPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	61,  // 42: tkcoord.v1.PreviewPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	62,  // 43: tkcoord.v1.PreviewPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	62,  // 44: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	107, // 45: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	71,  // 46: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	76,  // 47: tkcoord.v1.AcceptJournalGapsRequest.gaps:type_name -> tkcoord.v1.JournalGap
-	76,  // 48: tkcoord.v1.AcceptJournalGapsResponse.accepted:type_name -> tkcoord.v1.JournalGap
-	76,  // 49: tkcoord.v1.AcceptJournalGapsResponse.open:type_name -> tkcoord.v1.JournalGap
-	81,  // 50: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	86,  // 51: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	85,  // 52: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	84,  // 53: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
-	106, // 54: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
-	76,  // 55: tkcoord.v1.StatsResponse.missing_journal_lines:type_name -> tkcoord.v1.JournalGap
-	0,   // 56: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
-	1,   // 57: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	99,  // 58: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	101, // 59: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	100, // 60: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	35,  // 61: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	35,  // 62: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	99,  // 63: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	37,  // 64: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	37,  // 65: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	18,  // 66: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	2,   // 67: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	24,  // 68: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	25,  // 69: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	27,  // 70: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	29,  // 71: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	57,  // 72: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	59,  // 73: tkcoord.v1.Admin.PreviewPolicies:input_type -> tkcoord.v1.PreviewPoliciesRequest
-	31,  // 74: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	63,  // 75: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	52,  // 76: tkcoord.v1.Admin.GetFairShares:input_type -> tkcoord.v1.GetFairSharesRequest
-	46,  // 77: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	48,  // 78: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	55,  // 79: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	65,  // 80: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	67,  // 81: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	93,  // 82: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	69,  // 83: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	77,  // 84: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	72,  // 85: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	74,  // 86: tkcoord.v1.Admin.AcceptJournalGaps:input_type -> tkcoord.v1.AcceptJournalGapsRequest
-	4,   // 87: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	10,  // 88: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	97,  // 89: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	79,  // 90: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	82,  // 91: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	89,  // 92: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	87,  // 93: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	91,  // 94: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	95,  // 95: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	13,  // 96: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	16,  // 97: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	102, // 98: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	19,  // 99: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	12,  // 100: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	34,  // 101: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	26,  // 102: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	28,  // 103: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	30,  // 104: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	58,  // 105: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	60,  // 106: tkcoord.v1.Admin.PreviewPolicies:output_type -> tkcoord.v1.PreviewPoliciesResponse
-	32,  // 107: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	64,  // 108: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	53,  // 109: tkcoord.v1.Admin.GetFairShares:output_type -> tkcoord.v1.GetFairSharesResponse
-	47,  // 110: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	49,  // 111: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	56,  // 112: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	66,  // 113: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	68,  // 114: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	94,  // 115: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	70,  // 116: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	78,  // 117: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	73,  // 118: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	75,  // 119: tkcoord.v1.Admin.AcceptJournalGaps:output_type -> tkcoord.v1.AcceptJournalGapsResponse
-	5,   // 120: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	11,  // 121: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	98,  // 122: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	80,  // 123: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	83,  // 124: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	90,  // 125: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	88,  // 126: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	92,  // 127: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	96,  // 128: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	14,  // 129: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	17,  // 130: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	103, // 131: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	99,  // [99:132] is the sub-list for method output_type
-	66,  // [66:99] is the sub-list for method input_type
-	66,  // [66:66] is the sub-list for extension type_name
-	66,  // [66:66] is the sub-list for extension extendee
-	0,   // [0:66] is the sub-list for field type_name
+	110, // 17: tkcoord.v1.GetTrafficResponse.refusals:type_name -> tkcoord.v1.Refusal
+	33,  // 18: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
+	101, // 19: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	43,  // 20: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	45,  // 21: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	62,  // 22: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	42,  // 23: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	39,  // 24: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	41,  // 25: tkcoord.v1.Policy.concurrency:type_name -> tkcoord.v1.Concurrency
+	38,  // 26: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	104, // 27: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	105, // 28: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	35,  // 29: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
+	40,  // 30: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
+	35,  // 31: tkcoord.v1.Policy.fallback:type_name -> tkcoord.v1.Policy
+	36,  // 32: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
+	35,  // 33: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	44,  // 34: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	111, // 35: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	50,  // 36: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	51,  // 37: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	51,  // 38: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
+	51,  // 39: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
+	54,  // 40: tkcoord.v1.GetFairSharesResponse.fair_shares:type_name -> tkcoord.v1.TenantFairShare
+	35,  // 41: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	35,  // 42: tkcoord.v1.PreviewPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	61,  // 43: tkcoord.v1.PreviewPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	62,  // 44: tkcoord.v1.PreviewPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	62,  // 45: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	107, // 46: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	71,  // 47: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	76,  // 48: tkcoord.v1.AcceptJournalGapsRequest.gaps:type_name -> tkcoord.v1.JournalGap
+	76,  // 49: tkcoord.v1.AcceptJournalGapsResponse.accepted:type_name -> tkcoord.v1.JournalGap
+	76,  // 50: tkcoord.v1.AcceptJournalGapsResponse.open:type_name -> tkcoord.v1.JournalGap
+	81,  // 51: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	86,  // 52: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	85,  // 53: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	84,  // 54: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
+	106, // 55: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
+	76,  // 56: tkcoord.v1.StatsResponse.missing_journal_lines:type_name -> tkcoord.v1.JournalGap
+	0,   // 57: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
+	1,   // 58: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	99,  // 59: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	101, // 60: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	100, // 61: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	35,  // 62: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	35,  // 63: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	99,  // 64: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	37,  // 65: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	37,  // 66: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	18,  // 67: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	2,   // 68: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	24,  // 69: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	25,  // 70: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	27,  // 71: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	29,  // 72: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	57,  // 73: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	59,  // 74: tkcoord.v1.Admin.PreviewPolicies:input_type -> tkcoord.v1.PreviewPoliciesRequest
+	31,  // 75: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	63,  // 76: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	52,  // 77: tkcoord.v1.Admin.GetFairShares:input_type -> tkcoord.v1.GetFairSharesRequest
+	46,  // 78: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	48,  // 79: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	55,  // 80: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	65,  // 81: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	67,  // 82: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	93,  // 83: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	69,  // 84: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	77,  // 85: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	72,  // 86: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	74,  // 87: tkcoord.v1.Admin.AcceptJournalGaps:input_type -> tkcoord.v1.AcceptJournalGapsRequest
+	4,   // 88: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	10,  // 89: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	97,  // 90: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	79,  // 91: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	82,  // 92: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	89,  // 93: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	87,  // 94: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	91,  // 95: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	95,  // 96: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	13,  // 97: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	16,  // 98: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	102, // 99: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	19,  // 100: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	12,  // 101: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	34,  // 102: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	26,  // 103: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	28,  // 104: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	30,  // 105: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	58,  // 106: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	60,  // 107: tkcoord.v1.Admin.PreviewPolicies:output_type -> tkcoord.v1.PreviewPoliciesResponse
+	32,  // 108: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	64,  // 109: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	53,  // 110: tkcoord.v1.Admin.GetFairShares:output_type -> tkcoord.v1.GetFairSharesResponse
+	47,  // 111: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	49,  // 112: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	56,  // 113: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	66,  // 114: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	68,  // 115: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	94,  // 116: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	70,  // 117: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	78,  // 118: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	73,  // 119: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	75,  // 120: tkcoord.v1.Admin.AcceptJournalGaps:output_type -> tkcoord.v1.AcceptJournalGapsResponse
+	5,   // 121: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	11,  // 122: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	98,  // 123: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	80,  // 124: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	83,  // 125: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	90,  // 126: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	88,  // 127: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	92,  // 128: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	96,  // 129: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	14,  // 130: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	17,  // 131: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	103, // 132: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	100, // [100:133] is the sub-list for method output_type
+	67,  // [67:100] is the sub-list for method input_type
+	67,  // [67:67] is the sub-list for extension type_name
+	67,  // [67:67] is the sub-list for extension extendee
+	0,   // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }

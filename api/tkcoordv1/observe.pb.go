@@ -143,7 +143,9 @@ type ReportResponse struct {
 	Traffic    *RecentTraffic       `protobuf:"bytes,5,opt,name=traffic,proto3" json:"traffic,omitempty"`
 	KeyDenials *ListDenialsResponse `protobuf:"bytes,6,opt,name=key_denials,json=keyDenials,proto3" json:"key_denials,omitempty"`
 	// True if traffic lacks the keys that the query has asked for, because the caller may not see them.
-	KeysWithheld  bool `protobuf:"varint,7,opt,name=keys_withheld,json=keysWithheld,proto3" json:"keys_withheld,omitempty"`
+	KeysWithheld bool `protobuf:"varint,7,opt,name=keys_withheld,json=keysWithheld,proto3" json:"keys_withheld,omitempty"`
+	// The calls of applications that this node has refused in the last ten minutes, most recent first.
+	Refusals      []*Refusal `protobuf:"bytes,8,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -225,6 +227,13 @@ func (x *ReportResponse) GetKeysWithheld() bool {
 		return x.KeysWithheld
 	}
 	return false
+}
+
+func (x *ReportResponse) GetRefusals() []*Refusal {
+	if x != nil {
+		return x.Refusals
+	}
+	return nil
 }
 
 // ObservedPolicy holds one node's statistics for one policy. It has samples and lists instead of
@@ -582,7 +591,7 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"keyDenials\"?\n" +
 	"\x0fKeyDenialsQuery\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1a\n" +
-	"\bpolicies\x18\x02 \x03(\tR\bpolicies\"\xce\x02\n" +
+	"\bpolicies\x18\x02 \x03(\tR\bpolicies\"\xff\x02\n" +
 	"\x0eReportResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x19\n" +
 	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x126\n" +
@@ -591,7 +600,8 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\atraffic\x18\x05 \x01(\v2\x19.tkcoord.v1.RecentTrafficR\atraffic\x12@\n" +
 	"\vkey_denials\x18\x06 \x01(\v2\x1f.tkcoord.v1.ListDenialsResponseR\n" +
 	"keyDenials\x12#\n" +
-	"\rkeys_withheld\x18\a \x01(\bR\fkeysWithheld\"\x83\x05\n" +
+	"\rkeys_withheld\x18\a \x01(\bR\fkeysWithheld\x12/\n" +
+	"\brefusals\x18\b \x03(\v2\x13.tkcoord.v1.RefusalR\brefusals\"\x83\x05\n" +
 	"\x0eObservedPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitter\x18\x02 \x01(\bR\badmitter\x12\x1a\n" +
@@ -650,8 +660,9 @@ var file_tkcoord_v1_observe_proto_goTypes = []any{
 	(*TrafficQuery)(nil),           // 7: tkcoord.v1.TrafficQuery
 	(*RecentTraffic)(nil),          // 8: tkcoord.v1.RecentTraffic
 	(*ListDenialsResponse)(nil),    // 9: tkcoord.v1.ListDenialsResponse
-	(*KeyRanking)(nil),             // 10: tkcoord.v1.KeyRanking
-	(*throttlekitv1.Decision)(nil), // 11: throttlekit.v1.Decision
+	(*Refusal)(nil),                // 10: tkcoord.v1.Refusal
+	(*KeyRanking)(nil),             // 11: tkcoord.v1.KeyRanking
+	(*throttlekitv1.Decision)(nil), // 12: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_observe_proto_depIdxs = []int32{
 	7,  // 0: tkcoord.v1.ReportRequest.traffic:type_name -> tkcoord.v1.TrafficQuery
@@ -660,21 +671,22 @@ var file_tkcoord_v1_observe_proto_depIdxs = []int32{
 	4,  // 3: tkcoord.v1.ReportResponse.denials:type_name -> tkcoord.v1.ObservedDenial
 	8,  // 4: tkcoord.v1.ReportResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
 	9,  // 5: tkcoord.v1.ReportResponse.key_denials:type_name -> tkcoord.v1.ListDenialsResponse
-	10, // 6: tkcoord.v1.ObservedPolicy.top_requested:type_name -> tkcoord.v1.KeyRanking
-	10, // 7: tkcoord.v1.ObservedPolicy.top_denied:type_name -> tkcoord.v1.KeyRanking
-	10, // 8: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyRanking
-	10, // 9: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> tkcoord.v1.KeyRanking
-	11, // 10: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
-	4,  // 11: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
-	0,  // 12: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
-	5,  // 13: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
-	2,  // 14: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
-	6,  // 15: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
-	14, // [14:16] is the sub-list for method output_type
-	12, // [12:14] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	10, // 6: tkcoord.v1.ReportResponse.refusals:type_name -> tkcoord.v1.Refusal
+	11, // 7: tkcoord.v1.ObservedPolicy.top_requested:type_name -> tkcoord.v1.KeyRanking
+	11, // 8: tkcoord.v1.ObservedPolicy.top_denied:type_name -> tkcoord.v1.KeyRanking
+	11, // 9: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyRanking
+	11, // 10: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> tkcoord.v1.KeyRanking
+	12, // 11: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
+	4,  // 12: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
+	0,  // 13: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
+	5,  // 14: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
+	2,  // 15: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
+	6,  // 16: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
+	15, // [15:17] is the sub-list for method output_type
+	13, // [13:15] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_observe_proto_init() }

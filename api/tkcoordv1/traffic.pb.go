@@ -458,6 +458,125 @@ func (x *TrafficCounts) GetShadowed() int64 {
 	return 0
 }
 
+// Refusal counts the calls of one caller to one method that one node has refused for one cause.
+type Refusal struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name in the caller's certificate or token. It is empty if the caller presented neither.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Role string `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
+	// The caller's address in its latest call.
+	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	// The full name of the method, such as /tkcoord.v1.Admin/ApplyPolicies. For an invalid request
+	// over HTTP it is the operation, such as POST /v1/check.
+	Method string `protobuf:"bytes,4,opt,name=method,proto3" json:"method,omitempty"`
+	// Why the latest call was refused, and what to change.
+	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The number of refused calls.
+	Calls int64 `protobuf:"varint,6,opt,name=calls,proto3" json:"calls,omitempty"`
+	// The time of the latest call, in Unix milliseconds on the node's wall clock.
+	LastMs int64 `protobuf:"varint,7,opt,name=last_ms,json=lastMs,proto3" json:"last_ms,omitempty"`
+	// The error's reason for programs: FORBIDDEN, or that of an invalid request, such as UNKNOWN_POLICY.
+	Cause string `protobuf:"bytes,8,opt,name=cause,proto3" json:"cause,omitempty"`
+	// True if the node has served the calls nevertheless, as with --roles warn, or for an Envoy whose
+	// domain has no rules.
+	WasServed     bool `protobuf:"varint,9,opt,name=was_served,json=wasServed,proto3" json:"was_served,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Refusal) Reset() {
+	*x = Refusal{}
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Refusal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Refusal) ProtoMessage() {}
+
+func (x *Refusal) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
+func (*Refusal) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Refusal) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Refusal) GetRole() string {
+	if x != nil {
+		return x.Role
+	}
+	return ""
+}
+
+func (x *Refusal) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Refusal) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *Refusal) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Refusal) GetCalls() int64 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
+}
+
+func (x *Refusal) GetLastMs() int64 {
+	if x != nil {
+		return x.LastMs
+	}
+	return 0
+}
+
+func (x *Refusal) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *Refusal) GetWasServed() bool {
+	if x != nil {
+		return x.WasServed
+	}
+	return false
+}
+
 var File_tkcoord_v1_traffic_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_traffic_proto_rawDesc = "" +
@@ -492,7 +611,18 @@ const file_tkcoord_v1_traffic_proto_rawDesc = "" +
 	"\rTrafficCounts\x12\x1a\n" +
 	"\badmitted\x18\x01 \x01(\x03R\badmitted\x12*\n" +
 	"\x11refused_by_reason\x18\x02 \x03(\x03R\x0frefusedByReason\x12\x1a\n" +
-	"\bshadowed\x18\x03 \x01(\x03R\bshadowedBL\n" +
+	"\bshadowed\x18\x03 \x01(\x03R\bshadowed\"\xdf\x01\n" +
+	"\aRefusal\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04role\x18\x02 \x01(\tR\x04role\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x16\n" +
+	"\x06method\x18\x04 \x01(\tR\x06method\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
+	"\x05calls\x18\x06 \x01(\x03R\x05calls\x12\x17\n" +
+	"\alast_ms\x18\a \x01(\x03R\x06lastMs\x12\x14\n" +
+	"\x05cause\x18\b \x01(\tR\x05cause\x12\x1d\n" +
+	"\n" +
+	"was_served\x18\t \x01(\bR\twasServedBL\n" +
 	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
@@ -507,7 +637,7 @@ func file_tkcoord_v1_traffic_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_traffic_proto_rawDescData
 }
 
-var file_tkcoord_v1_traffic_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_tkcoord_v1_traffic_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_tkcoord_v1_traffic_proto_goTypes = []any{
 	(*TrafficQuery)(nil),    // 0: tkcoord.v1.TrafficQuery
 	(*RecentTraffic)(nil),   // 1: tkcoord.v1.RecentTraffic
@@ -516,6 +646,7 @@ var file_tkcoord_v1_traffic_proto_goTypes = []any{
 	(*TrafficInterval)(nil), // 4: tkcoord.v1.TrafficInterval
 	(*PolicyTraffic)(nil),   // 5: tkcoord.v1.PolicyTraffic
 	(*TrafficCounts)(nil),   // 6: tkcoord.v1.TrafficCounts
+	(*Refusal)(nil),         // 7: tkcoord.v1.Refusal
 }
 var file_tkcoord_v1_traffic_proto_depIdxs = []int32{
 	4, // 0: tkcoord.v1.RecentTraffic.intervals:type_name -> tkcoord.v1.TrafficInterval
@@ -544,7 +675,7 @@ func file_tkcoord_v1_traffic_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_traffic_proto_rawDesc), len(file_tkcoord_v1_traffic_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -35,6 +35,8 @@ type traffic struct {
 	// Bars are the rectangles of the chart, and Top and Middle label its axis in requests per second.
 	Bars        []bar
 	Top, Middle string
+	// IsStandalone is Node.IsStandalone.
+	IsStandalone bool
 }
 
 type reasonCount struct {
@@ -53,7 +55,7 @@ type bar struct {
 func (v *visit) readTraffic(policy string) *traffic {
 	req := &tkcoordv1.GetTrafficRequest{Query: &tkcoordv1.TrafficQuery{Policy: policy, Keys: policy != ""}}
 	res, f := call(v, v.services.Admin.GetTraffic, req)
-	t := &traffic{GetTrafficResponse: res, Failure: f}
+	t := &traffic{GetTrafficResponse: res, Failure: f, IsStandalone: v.node.IsStandalone}
 	var byReason monitor.ReasonCounts
 	for _, interval := range res.GetTraffic().GetIntervals() {
 		t.add(interval.Counts)

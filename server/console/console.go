@@ -49,6 +49,8 @@ type Config struct {
 type Node struct {
 	Name, Cluster string
 	HasLeader     bool
+	// IsStandalone is true if the node is a whole deployment, whose pages show neither regions nor Raft.
+	IsStandalone bool
 	// ClockMs is the node's estimate of the cluster clock, in Unix ms.
 	ClockMs int64
 }

@@ -16,6 +16,8 @@ type customerPage struct {
 	Key string
 	// Done confirms the change that has led to the page.
 	Done string
+	// IsStandalone is Node.IsStandalone.
+	IsStandalone bool
 
 	Policies *part[*tkcoordv1.LookUpKeyResponse]
 	// Page is the token of this page of Policies.
@@ -89,6 +91,7 @@ func showCustomer(v *visit) {
 	key := v.storedKey()
 	page := customerPage{
 		Key: key, Page: v.param("page"), Done: v.successNotice(), CannotChange: v.checkRole(tkcoordv1.Keys_SetKeys_FullMethodName),
+		IsStandalone: v.node.IsStandalone,
 	}
 	req := &tkcoordv1.ListDenialsRequest{Key: key, Shortened: true}
 	page.Denials = partOf(call(v, v.services.Keys.ListDenials, req))

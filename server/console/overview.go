@@ -2,6 +2,7 @@ package console
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -20,6 +21,8 @@ type overviewPage struct {
 	Healthy int
 	// Sites says whether the cluster survives the loss of a site, and what to change.
 	Sites string
+	// IsStandalone leaves out what only a cluster has.
+	IsStandalone bool
 }
 
 type policyTotals struct {
@@ -40,10 +43,14 @@ func showOverview(v *visit) {
 		}
 		return
 	}
-	page := overviewPage{Status: status, Traffic: v.readTraffic(""), Sites: v.describeSites()}
+	page := overviewPage{Status: status, Traffic: v.readTraffic(""), IsStandalone: v.node.IsStandalone}
+	if !page.IsStandalone {
+		page.Sites = v.describeSites()
+	}
 	for _, c := range status.Conditions {
 		page.Notices = append(page.Notices, noticeOf(c))
 	}
+	page.Notices = append(page.Notices, noticesOfRefusals(page.Traffic.GetRefusals())...)
 	for name, sum := range page.Traffic.ByPolicy() {
 		page.Busiest = append(page.Busiest, policyTotals{name, sum})
 	}
@@ -75,6 +82,21 @@ func noticeOf(c *health.Condition) notice {
 		level = "warn"
 	}
 	return notice{level, health.Cause(c.Cause).Title(), sentence(health.Describe(c))}
+}
+
+// maxRefusalNotices is the number of mistakes of applications that the overview names.
+const maxRefusalNotices = 4
+
+// noticesOfRefusals returns the notices for the most frequent of the calls that were invalid or forbidden.
+func noticesOfRefusals(all []*tkcoordv1.Refusal) (notices []notice) {
+	for _, r := range head(all, maxRefusalNotices) {
+		title := fmt.Sprintf("Bad calls of %s, most recently from %s", cmp.Or(r.Name, "an anonymous caller"), r.Address)
+		notices = append(notices, notice{"warn", title, fmt.Sprintf("%d × %s. %s", r.Calls, r.Method, sentence(r.Reason))})
+	}
+	if len(all) > maxRefusalNotices {
+		notices = append(notices, notice{"warn", "More calls fail", "The command tkcoord doctor refused lists all of them."})
+	}
+	return notices
 }
 
 // head returns at most the first n elements of all.

@@ -181,6 +181,9 @@ func showPolicy(v *visit) {
 	page.addKeyLists()
 	if d.GrantsLeases() {
 		page.Leases = partOf(v.readLeases(d, page.Traffic))
+		if v.node.IsStandalone && len(page.Leases.Value) == 0 { // Most users of one node have no edges.
+			page.Leases = nil
+		}
 	}
 	if d.Kind == policy.FairShare {
 		req := &tkcoordv1.GetFairSharesRequest{Policy: d.Name, MaxResults: maxRows}

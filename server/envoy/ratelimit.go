@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -63,7 +64,7 @@ func (it *item) waitsLongerThan(other *item) bool { return other == nil || it.Wa
 func (s *Server) shouldRateLimit(
 	ctx context.Context, req *envoyv1.RateLimitRequest, caller *access.Identity,
 ) (*envoyv1.RateLimitResponse, error) {
-	items, matches, err := s.match(req)
+	items, matches, err := s.match(ctx, req)
 	if s.cfg.Upstream != nil && needsNode(req, items, err) {
 		return s.passOn(ctx, req, items, matches)
 	}
@@ -152,7 +153,7 @@ func bindingItem(items []item) (binding *item) {
 
 // match returns one item for each descriptor of req, with the descriptor's rule, key and cost, and
 // the Match of each item.
-func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Match, error) {
+func (s *Server) match(ctx context.Context, req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Match, error) {
 	all := s.domains.Load()
 	switch n := len(req.Descriptors); {
 	case req.Domain == "":
@@ -174,9 +175,8 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Mat
 	}
 	if d == nil {
 		s.counts.passed[unknownDomain].Add(int64(len(items)))
-		s.unknownDomainLog.Do(func() {
-			s.cfg.Log.Warn("allowing requests because their domain has no rules", "domain", req.Domain[:min(len(req.Domain), 100)])
-		})
+		text := fmt.Sprintf("the domain %.100q has no rules, so all its requests are allowed", req.Domain)
+		s.cfg.NoteMistake(ctx, wire.Error(codes.NotFound, text, reason.UnknownPolicy, nil), true)
 		return items, matches, nil
 	}
 	for i, w := range req.Descriptors {

@@ -53,6 +53,8 @@ type Config struct {
 	GateName func(context.Context) string
 	// Tap returns the handle that sees each call as soon as its headers have arrived.
 	Tap func(admission.Classifier) tap.ServerInHandle
+	// NoteMistake records a call that shows a mistake in the configuration of its Envoy. It may be nil.
+	NoteMistake func(ctx context.Context, err error, wasAllowed bool)
 	// CountResponse returns what a handler returns in place of its response, so that the response counts against its caller.
 	CountResponse func(ctx context.Context, res any) any
 	// Registrar returns the registrar that bounds the calls of the health service.
@@ -96,9 +98,8 @@ type Server struct {
 	// hasReservingRules is true if a rule of one of the domains has reserveFor.
 	hasReservingRules atomic.Bool
 	counts            counts
-	// undecidedLog and unknownDomainLog throttle the warnings about failed calls and unknown
-	// domains.
-	undecidedLog, unknownDomainLog rate.Sometimes
+	// undecidedLog throttles the warning about failed calls.
+	undecidedLog rate.Sometimes
 	// lostReportLog throttles the warning about reported costs that are not counted.
 	lostReportLog rate.Sometimes
 	// secondCallLog and invalidReservationLog throttle the errors of checkSecondCall and reserve.
@@ -123,8 +124,11 @@ func NewServer(cfg Config) (*Server, error) {
 		anonymous := new(access.Identity)
 		cfg.Authorize = func(context.Context, string, string) (*access.Identity, error) { return anonymous, nil }
 	}
+	if cfg.NoteMistake == nil {
+		cfg.NoteMistake = func(context.Context, error, bool) {}
+	}
 	s := &Server{cfg: cfg, health: health.NewServer()}
-	s.undecidedLog.Interval, s.unknownDomainLog.Interval = 10*time.Second, time.Minute
+	s.undecidedLog.Interval = 10 * time.Second
 	s.lostReportLog.Interval, s.secondCallLog.Interval, s.invalidReservationLog.Interval = 10*time.Second, time.Minute, time.Minute
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
@@ -196,6 +200,7 @@ func (s *Server) handleCall(ctx context.Context, read func(any) error, authorize
 	res, err := s.shouldRateLimit(call, req, identity)
 	s.counts.recordCall(res, err)
 	if err != nil {
+		s.cfg.NoteMistake(ctx, err, false)
 		s.undecidedLog.Do(func() {
 			s.cfg.Log.Warn("cannot decide Envoy requests; Envoy applies its failure_mode_deny setting", "err", err)
 		})

@@ -3,6 +3,7 @@ package guard
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"path"
 	"strings"
@@ -10,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -125,7 +127,18 @@ func (g *Guard) checkRole(c *incoming.Caller, why error, method string) error {
 	case why != nil:
 		denial += ": " + why.Error()
 	}
+	if errors.Is(why, errNoToken) {
+		return g.refuse(c, method, denial, adviseOnToken(method))
+	}
 	return g.refuse(c, method, denial)
+}
+
+// adviseOnToken says how a caller of method presents a token. The CLI and the client libraries replace it with their own settings.
+func adviseOnToken(method string) string {
+	if method == envoyv1.ShouldRateLimit {
+		return `add { key: authorization, value: "Bearer TOKEN" } to the initial_metadata of Envoy's grpc_service`
+	}
+	return `send the header "Authorization: Bearer TOKEN"`
 }
 
 // describeNeededRoles says who may call a method.
@@ -223,11 +236,12 @@ func scopeItem(call *incoming.Call, once *decide.Once) error {
 // refuse records that c may not make its call of method, for the reason denial, and returns a status error that
 // names the missing permission. A lenient node records all violations, but refuses only unknown methods and those that
 // are reserved for nodes and regions.
-func (g *Guard) refuse(c *incoming.Caller, method, denial string) error {
+func (g *Guard) refuse(c *incoming.Caller, method, denial string, advice ...string) error {
+	refusal := &wire.AdviceError{Err: errors.New(denial), Advice: advice}
 	roles := methods.Roles(method)
 	isForClients := len(roles) > 0 && !roles[0].IsOfNodes()
 	lenient := isForClients && g.isLenientWith(c)
-	g.refusals.record(c, method, denial, !lenient)
+	g.refusals.recordForbidden(c, method, refusal.Error(), !lenient)
 	if lenient {
 		return nil
 	}
@@ -235,7 +249,7 @@ func (g *Guard) refuse(c *incoming.Caller, method, denial string) error {
 	if c.Via == "" {
 		code = codes.Unauthenticated
 	}
-	return wire.Error(code, denial, reason.Forbidden, nil)
+	return wire.Error(code, refusal.Error(), reason.Forbidden, wire.MetadataOf(refusal))
 }
 
 // isLenientWith reports whether the node lets c make calls that its role forbids. A node with TLS never does so for an

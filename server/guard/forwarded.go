@@ -86,7 +86,7 @@ func (g *Guard) AuthorizeFromRegion(region *incoming.Caller, f Forwarded) (fsm.R
 		return granted, err
 	}
 	if denial := g.explainRegionDenial(region.Name, &granted, f.Request); denial != "" {
-		g.refusals.record(region, f.Method, denial, true)
+		g.refusals.recordForbidden(region, f.Method, denial, true)
 		return granted, rpcerr.Forbidden(denial)
 	}
 	return granted, nil

@@ -95,6 +95,7 @@ func (s *GRPCServer) guardUnary(m *registeredMethod) grpc.MethodHandler {
 		}
 		res, err = s.serveUnary(ctx, m, confined, receive)
 		if err != nil {
+			s.guard.NoteError(ctx, m.name, err)
 			return nil, err
 		}
 		return s.guard.CountResponse(ctx, res), nil

@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
@@ -141,7 +140,7 @@ func newGuard(cfg Config, bounds *capacity.Monitor, handshakes *handshake.Record
 		}),
 		fleetGate:   secretGate{"fleet", reason.FleetSecretHeader, secretsOf(cfg.FleetSecrets), cfg.TrustsRemoteCallers},
 		monitorGate: secretGate{"monitor", reason.MonitorSecretHeader, secretsOf(cfg.MonitorSecrets), cfg.TrustsRemoteCallers},
-		refusals:    &refusals{observe: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)},
+		refusals:    newRefusals(cfg.Refused, cfg.Log),
 	}
 	g.accounts = newConnectionPool(g.pools.connections, !g.IsAuthDisabled())
 	gate.MaxDelay, gate.Bytes = cmp.Or(cfg.MaxQueueDelay, admission.DefaultMaxDelay), g.pools.requestBytes

@@ -9,7 +9,7 @@ import (
 )
 
 var (
-	errNoToken    = errors.New("show a token as a bearer token in authorization")
+	errNoToken    = errors.New("the call has no token")
 	errWrongToken = errors.New("the token is not known to this cluster")
 	errNodeToken  = errors.New("a node with TLS identifies other nodes and regions only by their certificates")
 )

@@ -37,7 +37,7 @@ func (g *Guard) checkServiceSecret(a *arrival, c *incoming.Caller, method string
 	}
 	err := gate.authorizeCaller(a, c)
 	if err != nil {
-		g.refusals.record(c, method, status.Convert(err).Message(), true)
+		g.refusals.recordForbidden(c, method, status.Convert(err).Message(), true)
 	}
 	return err
 }

@@ -162,15 +162,11 @@ const missingKey = "MISSING_KEY"
 // Origin and Sec-Fetch-Site describe the end user's request here, so they cannot identify a web page that
 // calls the node directly. X-Forwarded-For does: every proxy sends it, and a page could do so only after a
 // CORS preflight.
-func screenForwardAuth(r *http.Request) (guard.HTTPHeaders, *Problem) {
+func (op *operation) screenForwardAuth(r *http.Request) (guard.HTTPHeaders, *Problem) {
 	if r.Header.Get("X-Forwarded-For") == "" {
 		return guard.HTTPHeaders{}, newProblem(http.StatusBadRequest, "only a proxy may call this path, and it must set X-Forwarded-For")
 	}
-	// Traefik cannot set a header for this request alone, but it sends the password of its URL.
-	if _, token, ok := r.BasicAuth(); ok {
-		return guard.HTTPHeaders{Authorization: "Bearer " + token}, nil
-	}
-	return guard.HTTPHeaders{Authorization: r.Header.Get("Authorization")}, nil
+	return guard.HTTPHeaders{Authorization: op.authorizationOf(r)}, nil
 }
 
 type authInput struct {

@@ -85,16 +85,17 @@ func (in *checksInput) divideBody(body []byte) (rest []byte, _ *Problem) {
 	return slices.Concat(body[:list.Index], []byte("[]"), body[list.Index+len(list.Raw):]), nil
 }
 
+var batchOperation = operation{
+	method: http.MethodPost, path: "/v1/checks", id: "check-batch", tag: "Decisions", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
+	summary: "Make several independent checks, which a retry does not count again",
+	description: "The response is a stream with one object on each line, and has the status 200 whatever the checks yield. " +
+		"The first line has the results that were ready at once. The client packages use this operation.",
+	responseType: jsonLinesType,
+}
+
 func (s *Server) addBatchOfChecks(api *router) {
 	decoder := newBodyDecoder(api.OpenAPI().Components.Schemas, reflect.TypeFor[BatchedCheck]())
-	register(api, operation{
-		method: http.MethodPost, path: "/v1/checks", id: "check-batch", tag: "Decisions",
-		rpc:     throttlekitv1.RateLimiter_Check_FullMethodName,
-		summary: "Make several independent checks, which a retry does not count again",
-		description: "The response is a stream with one object on each line, and has the status 200 whatever the checks yield. " +
-			"The first line has the results that were ready at once. The client packages use this operation.",
-		responseType: jsonLinesType,
-	}, func(ctx context.Context, in *checksInput) (*checksOutput, error) {
+	register(api, batchOperation, func(ctx context.Context, in *checksInput) (*checksOutput, error) {
 		if len(httpRequestIn(ctx).Header.Values("Idempotency-Key")) > 0 {
 			return nil, invalidf("Idempotency-Key: a batch takes none, because its sequence and its number identify it")
 		}
@@ -207,7 +208,7 @@ func (o *checksOutput) write(w http.ResponseWriter) {
 		})
 	})
 	if err != nil {
-		new(operation).problemOf(err).write(w)
+		o.server.respond(w, httpRequestIn(o.ctx), &batchOperation, batchOperation.problemOf(err))
 	}
 }
 
@@ -227,8 +228,9 @@ func (o *checksOutput) convertResult(x *batch.Item) CheckResult {
 		}
 	}
 	if r.Problem == nil {
-		r.Problem = new(operation).problemOf(err)
+		r.Problem = batchOperation.problemOf(err)
 	}
+	o.server.noteProblem(httpRequestIn(o.ctx), &batchOperation, r.Problem)
 	if retryAfter := r.Problem.headers.Get("Retry-After"); retryAfter != "" {
 		r.Headers = map[string]string{"Retry-After": retryAfter}
 	}

@@ -24,31 +24,54 @@ const (
 func (s *Server) guard(w http.ResponseWriter, r *http.Request, op *operation) {
 	headers, p := s.screen(r, op)
 	if p != nil {
-		s.respond(w, op, p)
+		s.respond(w, r, op, p)
 		return
 	}
-	req, err := s.cfg.Guard.BeginHTTP(r.Context(), r.Context().Value(connKey{}).(*guard.HTTPConn), headers, op.rpc)
+	req, err := s.cfg.Guard.BeginHTTP(r.Context(), connOf(r), headers, op.rpc)
 	if err != nil {
-		s.respond(w, op, op.problemOf(err))
+		s.respond(w, r, op, op.problemOf(err))
 		return
 	}
 	defer req.End()
 	g := &guarded{HTTPRequest: req, config: &s.cfg, request: r, responseHeader: w.Header()}
 	if r.Method == http.MethodPost {
 		if p := g.readBody(w, r, op); p != nil {
-			s.respond(w, op, p)
+			s.respond(w, r, op, p)
 			return
 		}
 	}
-	s.respond(w, op, op.handle(context.WithValue(req.Context(), guardedKey{}, g), g))
+	s.respond(w, r, op, op.handle(context.WithValue(req.Context(), guardedKey{}, g), g))
 }
 
 // respond sends the response of an operation, together with the node's present state.
-func (s *Server) respond(w http.ResponseWriter, op *operation, out output) {
+func (s *Server) respond(w http.ResponseWriter, r *http.Request, op *operation, out output) {
+	if p, isProblem := out.(*Problem); isProblem {
+		s.noteProblem(r, op, p)
+	}
 	if !op.forwardAuth {
 		w.Header()[stateHeader] = []string{s.cfg.Backend.NodeState()}
 	}
 	out.write(w)
+}
+
+// noteProblem passes the problem with a request for op to the guard, which shows the mistakes of applications to operators.
+func (s *Server) noteProblem(r *http.Request, op *operation, p *Problem) {
+	if p.Status == http.StatusRequestTimeout { // The network is at fault.
+		return
+	}
+	s.cfg.Guard.NoteHTTPError(connOf(r), guard.HTTPError{
+		Operation: op.method + " " + op.path, Method: op.rpc, Authorization: op.authorizationOf(r),
+		Reason: p.Reason, Detail: cmp.Or(p.hiddenDetail, p.Detail),
+	})
+}
+
+// authorizationOf returns the header Authorization of a request for op, in the form that the guard reads.
+func (op *operation) authorizationOf(r *http.Request) string {
+	// Traefik cannot set a header for its request alone, but it sends the password of its URL.
+	if _, token, ok := r.BasicAuth(); ok && op.forwardAuth {
+		return "Bearer " + token
+	}
+	return r.Header.Get("Authorization")
 }
 
 // screen checks what can be checked without knowing the caller, and returns the headers that may reach the
@@ -58,7 +81,7 @@ func (s *Server) screen(r *http.Request, op *operation) (guard.HTTPHeaders, *Pro
 		return guard.HTTPHeaders{}, p
 	}
 	if op.forwardAuth {
-		return screenForwardAuth(r)
+		return op.screenForwardAuth(r)
 	}
 	if p := checkOrigin(r); p != nil {
 		return guard.HTTPHeaders{}, p

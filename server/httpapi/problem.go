@@ -34,6 +34,8 @@ type Problem struct {
 	Errors []Violation `json:"errors,omitempty" doc:"The invalid parts of the request, at most 20."`
 
 	headers http.Header
+	// hiddenDetail is the detail that operators see if the response must not have it, and otherwise "".
+	hiddenDetail string
 }
 
 // A Violation is one invalid part of a request.
@@ -112,7 +114,7 @@ func (op *operation) problemOf(err error) *Problem {
 			"a concurrency limit without a rate, and /v1/key to read the usage of a key"
 	}
 	if op.forwardAuth {
-		p.Detail = "the rate limit could not be checked"
+		p.hiddenDetail, p.Detail = p.Detail, "the rate limit could not be checked"
 	}
 	switch p.Status {
 	case http.StatusUnauthorized:

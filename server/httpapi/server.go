@@ -18,6 +18,7 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -82,6 +83,8 @@ type Server struct {
 
 // connKey is the context key of a request's *guard.HTTPConn.
 type connKey struct{}
+
+func connOf(r *http.Request) *guard.HTTPConn { return r.Context().Value(connKey{}).(*guard.HTTPConn) }
 
 // NewServer returns a server. Call Run to start serving.
 func NewServer(cfg Config) *Server {
@@ -154,7 +157,7 @@ func (l listener) Accept() (net.Conn, error) {
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()
 	h["Cache-Control"], h["X-Content-Type-Options"] = noStore, noSniff
-	conn := r.Context().Value(connKey{}).(*guard.HTTPConn)
+	conn := connOf(r)
 	end, err := s.cfg.Guard.AcceptHTTP(conn, r.Header.Get("Authorization"))
 	defer end()
 	if conn.Draining() {
@@ -165,7 +168,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if p := r.URL.EscapedPath(); p != path.Clean(p) || !strings.HasPrefix(p, "/") { // The router would redirect the request.
-		notFound().write(w)
+		s.refuseUnrouted(w, r, notFound())
 		return
 	}
 	s.routes().ServeHTTP(w, r)
@@ -209,7 +212,7 @@ func (s *Server) newRouter() *http.ServeMux {
 		_, _ = w.Write(text) // The write fails only if the client has disconnected.
 	})
 	paths := strings.Join(slices.Sorted(maps.Keys(api.OpenAPI().Paths)), ", ")
-	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { unrouted(mux, r, paths).write(w) })
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { s.refuseUnrouted(w, r, unrouted(mux, r, paths)) })
 	return mux
 }
 
@@ -221,9 +224,21 @@ func (s *Server) addConsole(mux *http.ServeMux) {
 				p.write(w)
 				return
 			}
-			serve(w, r, r.Context().Value(connKey{}).(*guard.HTTPConn))
+			serve(w, r, connOf(r))
 		})
 	}
+}
+
+// unknownOperation stands for the operation of a request that matches none. Most likely, a check was meant.
+var unknownOperation = operation{method: "HTTP", path: "/v1/...", rpc: throttlekitv1.RateLimiter_Check_FullMethodName}
+
+// refuseUnrouted responds with p to a request that matches no operation.
+func (s *Server) refuseUnrouted(w http.ResponseWriter, r *http.Request, p *Problem) {
+	if strings.Contains(r.URL.Path, "/v1/") { // Browsers also ask for other paths.
+		p.hiddenDetail = fmt.Sprintf("%.10s %.100q is no operation of the API, which /openapi.json describes", r.Method, r.URL.Path)
+		s.noteProblem(r, &unknownOperation, p)
+	}
+	p.write(w)
 }
 
 // unrouted returns the problem with a request that matches no operation. paths lists those of the API.

@@ -32,6 +32,21 @@ type Snapshot struct {
 	RecentDenials     []RecentDenial     `json:"recentDenials"` // oldest first
 	RecentFences      []Fence            `json:"recentFences"`  // oldest first
 	Health            *Health            `json:"health,omitempty"`
+	// FailingCalls has the most frequent first. Only the snapshots for tkcoord top have this field.
+	FailingCalls []FailingCall `json:"failingCalls,omitempty"`
+}
+
+// A FailingCall counts the calls of one application that were invalid or forbidden for the same reason, and that have recently recurred.
+type FailingCall struct {
+	// Caller is the name in the token or the certificate, or "" if there is none. Address is that of the latest call.
+	Caller  string `json:"caller"`
+	Address string `json:"address"`
+	Method  string `json:"method"`
+	// Cause is the reason for programs, such as UNKNOWN_POLICY. Error says what is wrong, and what to change.
+	Cause  string `json:"cause"`
+	Error  string `json:"error"`
+	Calls  int64  `json:"calls"`
+	LastAt int64  `json:"lastAt"` // a node's wall clock, Unix ms
 }
 
 // Meta describes when a snapshot was made and which nodes it covers.
@@ -243,6 +258,7 @@ type View struct {
 	ConcurrencyLimits []ConcurrencyLimit
 	Stats             []Stat
 	Health            *Health
+	FailingCalls      []FailingCall
 	// Forecast returns the forecast of key for requests of cost 1, or false if the policy does not
 	// support forecasts. Forecast may be nil.
 	Forecast func(policy, key string) (strategy.Forecast, bool)
@@ -261,7 +277,7 @@ func NewSnapshot(v View, reports []Report) Snapshot {
 			Nodes: []string{}, Missing: v.Missing,
 		},
 		ConcurrencyLimits: append([]ConcurrencyLimit{}, v.ConcurrencyLimits...),
-		Stats:             append([]Stat{}, v.Stats...), RecentFences: []Fence{}, Health: v.Health,
+		Stats:             append([]Stat{}, v.Stats...), RecentFences: []Fence{}, Health: v.Health, FailingCalls: v.FailingCalls,
 	}
 	for _, r := range reports {
 		s.Meta.Nodes = append(s.Meta.Nodes, r.Node)

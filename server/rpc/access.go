@@ -20,7 +20,7 @@ type accessService struct {
 // Refused lists the requests that this node has refused or, in lenient mode, would have refused, and
 // the handshakes that have failed.
 func (a *accessService) Refused(context.Context, *tkcoordv1.RefusedRequest) (*tkcoordv1.RefusedResponse, error) {
-	res := &tkcoordv1.RefusedResponse{NodeId: a.node.ID(), Enforced: !a.guard.IsLenient(), Refusals: a.guard.Refusals()}
+	res := &tkcoordv1.RefusedResponse{NodeId: a.node.ID(), Refusals: a.guard.Refusals()}
 	for _, e := range a.node.Handshakes().Entries() {
 		res.Handshakes = append(res.Handshakes, &tkcoordv1.FailedHandshake{
 			Listener: string(e.Listener), Cause: string(e.Cause), Address: e.Address, Name: e.Name, Reason: e.Reason(),

@@ -283,7 +283,7 @@ func TestOnlyWarns(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(res.Refusals) != 2 || res.Enforced {
+	if len(res.Refusals) != 2 || res.Refusals[0].WasServed == res.Refusals[1].WasServed { // Only nodes may ever call Stats.
 		t.Fatalf("%v, want two", res)
 	}
 	i := slices.IndexFunc(res.Refusals, func(r *tkcoordv1.Refusal) bool { return r.Method == tkcoordv1.Admin_ApplyPolicies_FullMethodName })

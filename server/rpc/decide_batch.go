@@ -24,7 +24,12 @@ func (e *Edge) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, sen
 	begin := time.Now()
 	b, err := e.convertBatch(req, begin)
 	if err == nil {
-		err = e.batches.Serve(ctx, b, func(items []*batch.Item, _ bool) { send(e.batchResponse(req.Header, items)) })
+		err = e.batches.Serve(ctx, b, func(items []*batch.Item, _ bool) {
+			for _, x := range items {
+				e.guard.NoteError(ctx, x.Caller.Method, x.Err)
+			}
+			send(e.batchResponse(req.Header, items))
+		})
 	}
 	if err != nil {
 		public := status.Convert(rpcerr.Public(err, e.log))

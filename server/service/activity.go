@@ -16,7 +16,11 @@ func (a *Admin) GetActivity(ctx context.Context, _ *tkcoordv1.GetActivityRequest
 	if a.monitor == nil {
 		return nil, status.Error(codes.FailedPrecondition, "this node does not show requests, because it runs with --monitor off")
 	}
-	snapshot, err := a.monitor.collectSnapshot(ctx, a.nativeView)
+	snapshot, err := a.monitor.collectSnapshot(ctx, func(reports []*tkcoordv1.ReportResponse) (monitor.View, error) {
+		v, err := a.nativeView(ctx)
+		v.FailingCalls = convertRefusals(a.refusals.mergeWith(reports))
+		return v, err
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -42,8 +42,9 @@ type Admin struct {
 	audit   *Auditor
 	catalog *catalog.Catalog
 	// hub has this node's traffic, and peers reads that of the other nodes.
-	hub   *monitor.Hub
-	peers *clusterObserver
+	hub      *monitor.Hub
+	peers    *clusterObserver
+	refusals refusalLister
 	// policyFile is nil unless the node takes its policies from a file.
 	policyFile *PolicyFile
 	// journalRecord is Config.JournalRecord.

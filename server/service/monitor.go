@@ -14,6 +14,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
@@ -48,7 +49,7 @@ type Monitor struct {
 // GetSnapshot returns the decisions of all nodes in the current monitoring window. Nodes that do
 // not respond within reportTimeout are listed in raw_json and in reason.MissingNodesHeader.
 func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotRequest) (*throttlekitv1.GetSnapshotResponse, error) {
-	out, err := m.collectSnapshot(ctx, m.view)
+	out, err := m.collectSnapshot(ctx, func([]*tkcoordv1.ReportResponse) (monitor.View, error) { return m.view(ctx) })
 	if err != nil {
 		return nil, err
 	}
@@ -59,14 +60,14 @@ func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotR
 // a status error.
 func (m *Monitor) collectSnapshot(
 	ctx context.Context,
-	view func(context.Context) (monitor.View, error),
+	view func(ofOtherNodes []*tkcoordv1.ReportResponse) (monitor.View, error),
 ) (*throttlekitv1.Snapshot, error) {
-	reports, missing := m.peers.collect(ctx)
-	reports = append(reports, m.hub.Report(m.node.ID()))
+	responses, missing := m.peers.fetchAll(ctx, &tkcoordv1.ReportRequest{})
+	reports := append(reportsFromWire(responses), m.hub.Report(m.node.ID()))
 	for _, x := range missing {
 		incoming.SetHeader(ctx, reason.MissingNodesHeader, x.Node) // raw_json lists the node too.
 	}
-	v, err := view(ctx)
+	v, err := view(responses)
 	if err != nil {
 		return nil, err
 	}

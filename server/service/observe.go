@@ -28,9 +28,10 @@ import (
 // node's monitoring data.
 type Observe struct {
 	tkcoordv1.UnimplementedObserveServer
-	node    string
-	hub     *monitor.Hub
-	denials denialReader
+	node     string
+	hub      *monitor.Hub
+	denials  denialReader
+	refusals refusalLister
 	// drain is closed when the node begins to shut down.
 	drain <-chan struct{}
 }
@@ -43,14 +44,17 @@ func (o *Observe) Report(ctx context.Context, req *tkcoordv1.ReportRequest) (*tk
 	}
 	if q := req.Traffic; q != nil {
 		withKeys := q.Keys && incoming.FromContext(ctx).KeysRefusal == nil
-		traffic := wireTraffic(o.hub.Recent(q.Policy, withKeys))
-		return &tkcoordv1.ReportResponse{NodeId: o.node, Traffic: traffic, KeysWithheld: q.Keys && !withKeys}, nil
+		return &tkcoordv1.ReportResponse{
+			NodeId: o.node, Traffic: wireTraffic(o.hub.Recent(q.Policy, withKeys)), KeysWithheld: q.Keys && !withKeys,
+			Refusals: o.refusals.listRecent(),
+		}, nil
 	}
 	if err := incoming.FromContext(ctx).KeysRefusal; err != nil {
 		return nil, err
 	}
-	r := o.hub.Report(o.node)
-	return wireReport(&r), nil
+	res := wireReport(new(o.hub.Report(o.node)))
+	res.Refusals = o.refusals.listRecent()
+	return res, nil
 }
 
 // Denials streams this node's future denials, and drops those beyond monitor.EventsPerSecond. It
@@ -111,7 +115,7 @@ type clusterObserver struct {
 
 	mu sync.Mutex // guards missing
 	// missing holds the space-separated names of the nodes that did not respond to the latest
-	// collect.
+	// fetchAll.
 	missing string
 }
 
@@ -152,17 +156,15 @@ func (s *clusterObserver) client(ctx context.Context, to observedNode) (context.
 	return ctx, tkcoordv1.NewObserveClient(conn), nil
 }
 
-// collect fetches the reports of all other nodes concurrently. Nodes that fail or do not respond in
-// time are returned in missing, with the error.
-func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report, missing []monitor.MissingNode) {
-	responses, missing := s.fetchAll(ctx, &tkcoordv1.ReportRequest{})
+// reportsFromWire converts the responses to an empty ReportRequest.
+func reportsFromWire(responses []*tkcoordv1.ReportResponse) (reports []monitor.Report) {
 	for _, res := range responses {
 		reports = append(reports, reportFromWire(res.NodeId, res))
 	}
-	return reports, missing
+	return reports
 }
 
-// fetchAll is like collect, but sends any request and does not convert the responses.
+// fetchAll sends req to all other nodes concurrently. Nodes that fail or do not respond in time are returned in missing, with the error.
 func (s *clusterObserver) fetchAll(
 	ctx context.Context, req *tkcoordv1.ReportRequest,
 ) (reports []*tkcoordv1.ReportResponse, missing []monitor.MissingNode) {

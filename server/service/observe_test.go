@@ -111,7 +111,8 @@ func TestCollect(t *testing.T) {
 			observedNode{"renamed", stranger.address}, other.observedNode)
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
-		reports, missing := s.collect(ctx)
+		responses, missing := s.fetchAll(ctx, &tkcoordv1.ReportRequest{})
+		reports := reportsFromWire(responses)
 		if ctx.Err() != nil {
 			t.Error("the caller's deadline passed")
 		}

@@ -45,6 +45,8 @@ type Config struct {
 	// IsAuthDisabled and DrainReplaced stand for those methods of guard.Guard.
 	IsAuthDisabled bool
 	DrainReplaced  func(node, fingerprint string, askedAt time.Time)
+	// ListRefusals is guard.Guard.RefusalsOfApplications. It may be nil.
+	ListRefusals func(since time.Time) []*tkcoordv1.Refusal
 	// Files lists the reloaded files that no other field stands for. It may be empty.
 	Files []ReloadedFile
 	// PolicyFile is the only source of the policies, unless it is nil.
@@ -120,12 +122,12 @@ func New(cfg Config) *Services {
 			log: cfg.Log, drain: s.drain,
 		}
 	}
-	s.Observe = &Observe{node: node.ID(), hub: cfg.Hub, denials: denials, drain: s.drain}
+	s.Observe = &Observe{node: node.ID(), hub: cfg.Hub, denials: denials, refusals: cfg.ListRefusals, drain: s.drain}
 	s.Admin = &Admin{
 		node: node, catalog: cfg.Catalog, router: router, parent: cfg.Parent, audit: s.audit, scans: scans, waiters: cfg.Waiters,
 		saving: make(chan struct{}, 1), policyFile: cfg.PolicyFile, journalRecord: cfg.JournalRecord, isAuthDisabled: cfg.IsAuthDisabled,
 		deriveHealth: s.Health, checkSafeToStop: s.CheckSafeToStop, monitor: s.Monitor, hub: cfg.Hub, peers: peers,
-		log: cfg.Log, drain: s.drain,
+		refusals: cfg.ListRefusals, log: cfg.Log, drain: s.drain,
 	}
 	s.Keys = &Keys{catalog: cfg.Catalog, router: router, gate: cfg.Gate, admin: s.Admin, denials: denials, log: cfg.Log}
 	s.Regions = &Regions{admin: s.Admin, localities: &s.localities}

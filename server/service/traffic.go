@@ -49,6 +49,7 @@ func (a *Admin) GetTraffic(ctx context.Context, req *tkcoordv1.GetTrafficRequest
 	}
 	if query.Policy == "" {
 		a.addWorstOvershoot(res)
+		res.Refusals = a.refusals.mergeWith(reports)
 	}
 	return res, nil
 }

@@ -97,7 +97,7 @@ var mayImport = map[string]string{
 	// The steps that all front ends share.
 	"server/batch": domainAndAPI + " " + callBasics + " server/guard server/route",
 	"server/guard": domainAndAPI + " " + callBasics + " internal/capacity internal/security/handshake " +
-		"internal/deadline internal/security/pki internal/security/preauth server/internal/rpclimit",
+		"internal/deadline internal/loglimit internal/security/pki internal/security/preauth server/internal/rpclimit",
 	"server/service": domainAndAPI + " " + callBasics + " server/route server/backup server/journal server/monitor " +
 		"internal/capacity internal/health internal/security/pki",
 	"server/decide":   domain + " api/reason api/tkcoordv1 fsm transport server/admission internal/linger",

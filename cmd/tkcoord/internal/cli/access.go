@@ -34,15 +34,17 @@ func (o *accessOptions) tokens() []*tokenOptions {
 func defaultAccessOptions() accessOptions {
 	return accessOptions{
 		roles:         rolesEnforce,
-		appToken:      tokenOptions{caller: access.Identity{Name: "app", Role: access.Edge, IsOnlyForSDK: true}},
-		edgeToken:     tokenOptions{caller: access.Identity{Name: "edge", Role: access.Edge}},
-		billingToken:  tokenOptions{caller: access.Identity{Name: "billing", Role: access.Support}},
-		operatorToken: tokenOptions{caller: access.Identity{Name: "operator", Role: access.Operator}},
+		appToken:      tokenOptions{caller: access.Identity{Name: "app", Role: access.Edge, IsOnlyForSDK: true}, purpose: "for checks"},
+		edgeToken:     tokenOptions{caller: access.Identity{Name: "edge", Role: access.Edge}, purpose: "for tkcoord edge"},
+		billingToken:  tokenOptions{caller: access.Identity{Name: "billing", Role: access.Support}, purpose: "for storing plans"},
+		operatorToken: tokenOptions{caller: access.Identity{Name: "operator", Role: access.Operator}, purpose: "for the console and CLI"},
 	}
 }
 
 // tokenOptions are the settings of a token that needs no callers file. At most one of text and file is set.
 type tokenOptions struct {
+	// purpose says what the token is for, in the lines that a standalone node prints at its start.
+	purpose    string
 	caller     access.Identity
 	text, file string
 	// isGenerated is true if file is in the data directory, and the node creates it if it is missing.

@@ -16,13 +16,14 @@ import (
 	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 const (
 	// maxBackupAge leaves a daily backup two hours to be late, like the alert TkcoordBackupOld.
 	maxBackupAge = 26 * time.Hour
 	// recentRefusal is how long a refused caller or a failed handshake counts as a current problem.
-	recentRefusal = 10 * time.Minute
+	recentRefusal = service.RecentRefusal
 	// maxRefusalFindings bounds the findings about refused callers.
 	maxRefusalFindings = 5
 	// diskWarningFactor is the multiple of its needs below which a node's free space gets a warning,
@@ -540,5 +541,5 @@ func (d *diagnosis) addRefusals(refusals []refusedCall) {
 		}
 		d.add(f)
 	}
-	d.pass(checkRefused, "nobody was refused in the last "+approximately(recentRefusal))
+	d.pass(checkRefused, "no call was forbidden or invalid in the last "+approximately(recentRefusal))
 }

@@ -4,18 +4,23 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"path"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
 func newDoctorRefusedCommand(a *cli, f *doctorFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:   "refused",
-		Short: "Show refused callers and failed handshakes",
-		Long: `Show the callers whose role did not permit a call, the peers whose
-handshake failed on any listener, and what to change.
+		Short: "Show forbidden and invalid calls, and failed handshakes",
+		Long: `Show the callers whose role did not permit a call, the applications whose
+requests were invalid, the peers whose handshake failed on any listener, and
+what to change.
 
 Each node remembers them since it started, whereas 'tkcoord doctor' reports only
 those of the last 10 minutes. A node with --roles warn records forbidden calls
@@ -54,9 +59,10 @@ type refusedCall struct {
 	LastMs  int64  `json:"last_ms"`
 	Node    string `json:"node"`
 	Passed  bool   `json:"allowed"` // the call was only counted, not rejected
-	// Listener and Cause are set only for a failed handshake. Name is then not verified.
+	// Listener is set only for a failed handshake. Name is then not verified.
 	Listener string `json:"listener"`
-	Cause    string `json:"cause"`
+	// Cause is the reason for programs, such as UNKNOWN_POLICY, or why a handshake has failed.
+	Cause string `json:"cause"`
 }
 
 func (a *cli) refused(ctx context.Context, c *client) error {
@@ -110,7 +116,7 @@ func (r *refusedReport) add(res *tkcoordv1.RefusedResponse) {
 	for _, x := range res.Refusals {
 		r.Refused = append(r.Refused, refusedCall{
 			Name: x.Name, Role: x.Role, Address: x.Address, Method: x.Method, Reason: x.Reason, Calls: x.Calls, LastMs: x.LastMs,
-			Node: res.NodeId, Passed: !res.Enforced,
+			Node: res.NodeId, Passed: x.WasServed, Cause: x.Cause,
 		})
 	}
 	for _, x := range res.Handshakes {
@@ -131,8 +137,25 @@ func (x *refusedCall) summary() string {
 	if x.Passed {
 		passed = ", let through"
 	}
+	calls := pluralize(x.Calls, "call")
+	if x.isInvalid() {
+		calls = pluralize(x.Calls, "invalid call") + " of " + methodLabel(x.Method)
+	}
 	return fmt.Sprintf("%s (%s) from %s at %s, %s%s",
-		cmp.Or(x.Name, "anonymous"), cmp.Or(x.Role, "no role"), x.Address, x.Node, pluralize(x.Calls, "call"), passed)
+		cmp.Or(x.Name, "anonymous"), cmp.Or(x.Role, "no role"), x.Address, x.Node, calls, passed)
+}
+
+// isInvalid reports whether x stands for invalid requests, as opposed to forbidden calls or failed handshakes.
+func (x *refusedCall) isInvalid() bool {
+	return x.Listener == "" && x.Cause != "" && x.Cause != reason.Forbidden
+}
+
+// methodLabel shortens the full name of a gRPC method, and leaves an HTTP operation such as "POST /v1/check" as it is.
+func methodLabel(method string) string {
+	if strings.HasPrefix(method, "/") {
+		return path.Base(method)
+	}
+	return method
 }
 
 func (a *cli) showRefused(r *refusedReport) error {

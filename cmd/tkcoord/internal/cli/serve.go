@@ -453,7 +453,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	var background sync.WaitGroup
 	background.Go(func() {
 		if s.WaitReady(running) == nil {
-			fmt.Fprintf(stdout, "%sready %s\n", o.describeTokens(), where)
+			fmt.Fprintf(stdout, "%sready %s\n", o.describeAccess(s), where)
 		}
 	})
 	manager := &serviceManager{log: log}

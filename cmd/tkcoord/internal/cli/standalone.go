@@ -5,17 +5,21 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
@@ -232,21 +236,60 @@ func (o *serveOptions) generateTokens() error {
 	return nil
 }
 
-// describeTokens returns a line for each token of a standalone node, which says where the token is.
-func (o *serveOptions) describeTokens() string {
+// describeAccess returns the lines that tell the user of a standalone node how to reach it, and where its tokens are.
+func (o *serveOptions) describeAccess(s *server.Server) string {
 	if !o.standalone.isOn {
 		return ""
 	}
-	if o.insecure {
-		return "no call needs a token, because of --insecure\n"
+	var text strings.Builder
+	unnamed := o.access.tokens()
+	if s.APIAddr() != nil {
+		unnamed = slices.DeleteFunc(unnamed, func(t *tokenOptions) bool { return t == &o.access.appToken })
+		url := o.apiURL(s)
+		fmt.Fprintf(&text, "\nThe console is at %s/\nAn application needs:\n    TKCOORD_URLS=%[1]s\n", url)
+		if app := &o.access.appToken; app.file != "" {
+			fmt.Fprintf(&text, "    TKCOORD_TOKEN_FILE=%s\n", shellWord(absolutePath(app.file)))
+		} else if app.isSet() {
+			fmt.Fprintf(&text, "    TKCOORD_TOKEN=$%s\n", envName(app.setting()))
+		}
 	}
-	var lines strings.Builder
-	for _, t := range o.access.tokens() {
+	if o.insecure {
+		return text.String() + "No call needs a token, because of --insecure.\n\n"
+	}
+	for _, t := range unnamed {
 		place := envName(t.setting())
 		if t.file != "" {
 			place = absolutePath(t.file)
 		}
-		fmt.Fprintf(&lines, "the %s token is in %s\n", t.caller.Name, place)
+		fmt.Fprintf(&text, "The %s token, %s, is in %s\n", t.caller.Name, t.purpose, place)
 	}
-	return lines.String()
+	return text.String() + "\n"
+}
+
+// apiURL returns a URL at which this machine reaches the node's HTTP API. With TLS, its host is one that the certificate has.
+func (o *serveOptions) apiURL(s *server.Server) string {
+	host, port, _ := net.SplitHostPort(s.APIAddr().String()) // The address is that of a TCP listener.
+	if net.ParseIP(host).IsUnspecified() {
+		host = cmp.Or(o.advertise, "127.0.0.1")
+	}
+	if !o.hasTLS() {
+		return "http://" + net.JoinHostPort(host, port)
+	}
+	return "https://" + net.JoinHostPort(certifiedHost(s.Node().TLS().Certificate(), host), port)
+}
+
+// certifiedHost returns preferred if the certificate is valid for that host, and otherwise one for which it is, if it names any.
+func certifiedHost(certificate *x509.Certificate, preferred string) string {
+	if certificate.VerifyHostname(preferred) == nil {
+		return preferred
+	}
+	for _, name := range certificate.DNSNames {
+		if isResolvable := !strings.HasPrefix(name, "*") && !strings.HasSuffix(name, ".tkcoord"); isResolvable {
+			return name
+		}
+	}
+	if len(certificate.IPAddresses) > 0 {
+		return certificate.IPAddresses[0].String()
+	}
+	return preferred
 }

@@ -41,7 +41,9 @@ include the decisions of edges. Requests that were refused because nobody could
 decide them appear as "unavailable" or "overloaded", and not as denied.
 Requests that only shadow mode has allowed count as allowed, and are listed
 under WOULD BE DENIED. If a key is busy under a calendar period that is not
-leased, the view says what a leasing block would gain and cost.
+leased, the view says what a leasing block would gain and cost. Applications
+whose calls were invalid or forbidden in the last 10 minutes are named at the
+top, with what to change.
 
 Any node can report for the whole cluster. Nodes that it could not reach are
 listed at the top. The view is redrawn every second until Ctrl-C. It is printed
@@ -183,6 +185,7 @@ func newTopView(raw string, size screenSize) (string, error) {
 	for _, w := range s.Meta.Warnings {
 		fmt.Fprintf(&b, "! %s\n", oneLine(w))
 	}
+	b.WriteString(describeFailingCalls(s.FailingCalls))
 	b.WriteString(leasingAdvice(&s))
 	left := size.rows - strings.Count(b.String(), "\n")
 	tables := [len(topMaxRows)]*table{
@@ -212,6 +215,21 @@ func newTopView(raw string, size screenSize) (string, error) {
 		}
 	}
 	return clip(b.String(), size), nil
+}
+
+// describeFailingCalls returns lines of at most 80 columns about the most frequent mistakes of applications, or "" if there are none.
+func describeFailingCalls(all []monitor.FailingCall) string {
+	const maxNamed = 3
+	var b strings.Builder
+	for _, c := range all[:min(len(all), maxNamed)] {
+		b.WriteString(wrapText("", oneLine(fmt.Sprintf("! %s from %s: %s of %s",
+			cmp.Or(c.Caller, "anonymous"), c.Address, pluralize(c.Calls, "bad call"), methodLabel(c.Method)))))
+		b.WriteString(wrapText("    ", oneLine(c.Error)))
+	}
+	if len(all) > maxNamed {
+		b.WriteString("! More calls fail: tkcoord doctor refused lists all of them.\n")
+	}
+	return b.String()
 }
 
 // leasingAdvice returns lines of at most 80 columns, apart from names, that say what a leasing block would gain and cost for the policies
