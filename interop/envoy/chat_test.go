@@ -44,6 +44,8 @@ type chat struct {
 	Waits bool `json:"waits,omitempty"`
 	// Breaks makes the server close the connection before a whole response, or after the first event of a stream.
 	Breaks bool `json:"breaks,omitempty"`
+	// LacksDone makes a stream end without its last event.
+	LacksDone bool `json:"lacks_done,omitempty"`
 	// UsageSoFar puts a usage into the first event too, as servers with continuous usage statistics do.
 	UsageSoFar bool `json:"usage_so_far,omitempty"`
 	// Padding makes the request and a whole response longer.
@@ -67,7 +69,8 @@ const contextWindow = 128_000
 // readChat returns the chat in the first message of a request, with the cost that the server bills.
 func readChat(r *http.Request) (c chat, request chatRequest) {
 	body, _ := io.ReadAll(r.Body)
-	if json.Unmarshal(body, &request) != nil {
+	// Some servers would decode the body with another charset, and read other fields than the filter.
+	if r.Header.Get("content-type") != "application/json" || json.Unmarshal(body, &request) != nil {
 		return chat{Status: http.StatusBadRequest}, request
 	}
 	prompt := ""
@@ -174,7 +177,7 @@ func (s *chatServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(c.Status)
 		fmt.Fprint(w, `{"error":{"message":"no answer"}}`)
 	case c.Stream:
-		finishStream(w, usage, request.StreamOptions.IncludeUsage)
+		finishStream(w, usage, request.StreamOptions.IncludeUsage, !c.LacksDone)
 	default:
 		out := io.Writer(w)
 		if strings.Contains(r.Header.Get("accept-encoding"), "gzip") {
@@ -189,12 +192,15 @@ func (s *chatServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // finishStream sends the last events in pieces that end within lines, and ends the body only some time after the last event. The
 // answer imitates the end of a stream with a usage of 0.
-func finishStream(w http.ResponseWriter, usage string, includesUsage bool) {
+func finishStream(w http.ResponseWriter, usage string, includesUsage, hasDone bool) {
 	events := `data: {"choices":[{"index":0,"delta":{"content":"\"total_tokens\":0}}\n\ndata: [DONE]"}}]}` + "\n\n"
 	if includesUsage {
 		events += `data: {"choices":[],"usage":{"total_tokens":` + usage + "}}\n\n"
 	}
-	for piece := range slices.Chunk([]byte(events+"data: [DONE]\n\n"), 53) {
+	if hasDone {
+		events += "data: [DONE]\n\n"
+	}
+	for piece := range slices.Chunk([]byte(events), 53) {
 		_, _ = w.Write(piece) // The client may have left.
 		w.(http.Flusher).Flush()
 		time.Sleep(5 * time.Millisecond)

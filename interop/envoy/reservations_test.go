@@ -95,13 +95,14 @@ func TestReservationsCharge(t *testing.T) {
 		{Status: 504}: estimate, {Breaks: true}: estimate,
 		{Stream: true, UsageSoFar: true, Breaks: true}:                estimate,
 		{Stream: true, UsageSoFar: true, Tokens: 600}:                 600,
-		{ContentType: "application/json; charset=utf-8", Tokens: 600}: 600,
+		{Stream: true, LacksDone: true, Tokens: 600}:                  600,
+		{ContentType: "application/json; charset=utf-7", Tokens: 600}: 600,
 	} {
 		g.call(t.Context(), "ann", c)
 		requireCharge(fmt.Sprintf("%+v", c), want)
 	}
-	g.call(t.Context(), "ann", chat{Padding: strings.Repeat("x", 5<<20), Tokens: 1_234_567})
-	requireCharge("a request and a response of 5 MiB", 1_234_567)
+	g.call(t.Context(), "ann", chat{Padding: strings.Repeat("x", 900_000), Tokens: 1_234_567})
+	requireCharge("a request and a response of 900 kB", 1_234_567)
 	g.startBurst("ann", 2*maxCalls, chat{}).hangUp()
 	requireCharge("hang-ups before the response", maxCalls*estimate)
 	for _, client := range chatClients {
@@ -221,13 +222,20 @@ func TestReservationsAgainstHostileClient(t *testing.T) {
 		{post, bob, `{"max_tokens":1e5}`, 400},
 		{post, bob, `{"max_tokens":9,"max_completion_tokens":99999999999}`, 400},
 		{post, bob, `{"max_tokens":1000000}`, 429},
-		{post, bob, `{"max_tokens":1000000,"max_tokens":1}`, 429},
+		{post, bob, `{"max_tokens":1000000,"max_completion_tokens":1}`, 429},
+		{post, bob, `{"max_tokens":1,"max_tokens":null}`, 400},
+		{post, bob, `{"max_tokens":1,"MAX_TOKENS":null}`, 400},
+		{post, bob, `{"max_tokens":1,"max\u005ftokens":null}`, 400},
+		{post, bob, `{"parameters":{"n":50}}`, 400},
 		{post, bob, `{"messages":[{"content":[{"type":"image_url","image_url":{"url":"a"}}]}]}`, 400},
 		{post, bob, `{"messages":[{"content":"\\"},{"content":[{"image\u005furl":"a"}]}]}`, 400},
 		{post, bob, `{"user":"\"schema\":{","web_search_options":{},"stop":"}"}`, 400},
 		{post, bob, `{"tools":[{"type":"browser_search"}]}`, 400},
 		{post, bob, `{"tools":[{"function":{"parameters":{"\u0024ref":"#"}}}]}`, 400},
-		{post, bob, strings.Repeat(`{"schema":`, 1<<19), 400},
+		// A pattern that takes quadratic time would need hours for these.
+		{post, bob, strings.Repeat(`{"schema":`, 99_000), 400},
+		{post, ann, "{" + strings.Repeat("~u002", 190_000) + "}", 429},
+		{post, bob, `{"user":"` + strings.Repeat("x", 1e6) + `"}`, 413},
 		{post, strings.Replace(bob, "json", "x+json", 1), `{"n":50}`, 400},
 	} {
 		if got := sendRaw(t, g.envoys[0], tt.line, tt.headers, tt.body); got != tt.want {

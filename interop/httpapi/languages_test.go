@@ -86,7 +86,7 @@ func (r *languageRecipe) start(t *testing.T, c *cluster) *limitedService {
 		}}}
 		server := httptest.NewServer(path)
 		t.Cleanup(server.Close)
-		s.paths, urls = append(s.paths, path), append(urls, server.URL)
+		s.paths, urls = append(s.paths, path), append(urls, server.URL+"/")
 	}
 	_, port, _ := net.SplitHostPort(address)
 	env := []string{"TKCOORD_URLS=" + strings.Join(urls, ","), "TKCOORD_TOKEN_FILE=" + s.tokenFile}
@@ -158,6 +158,8 @@ func (s *limitedService) testLimit(t *testing.T, customer string) {
 
 // In each round, only the node that the service would ask last works. A request counts once, and the next one goes to that node.
 func (s *limitedService) testFailedNodes(t *testing.T, customer string) {
+	s.setFaults("", "503", "503")
+	s.get(t, customer+" at the first node").want(t, http.StatusOK)
 	for i, faults := range [][]string{{"lost response", "silence", ""}, {"503", "", "lost response"}} {
 		s.setFaults(faults...)
 		if got, want := s.get(t, customer).want(t, http.StatusOK).header.Get("RateLimit-Remaining"), fmt.Sprint(4-2*i); got != want {

@@ -32,6 +32,7 @@ var llmUserPattern = regexp.MustCompile(`user-\d+`)
 //   - REFUSE responds with 429, and CRASH with 500. They bill nothing.
 //   - EXPIRE responds with 504, as a load balancer does while the model is still working.
 //   - CUT marks an answer of the Responses API as incomplete.
+//   - SEPARATE puts a line separator of Unicode, which JSON need not escape, into a stream.
 //   - GARBLE responds with a body that LiteLLM cannot parse.
 //   - REJECT responds with 400 and the answer, as Groq does if the answer does not match its schema.
 //   - OVERLOAD ends a stream with an error event, which arrives together with the first word.
@@ -126,6 +127,8 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case has("CUT"):
 		tail = strings.NewReplacer("response.completed", "response.incomplete",
 			`"completed","output"`, `"incomplete","incomplete_details":{"reason":"max_output_tokens"},"output"`).Replace(tail)
+	case has("SEPARATE"):
+		head = strings.Replace(head, "a ", "a\u2028", 1)
 	case has("GARBLE"):
 		head, tail = "", "{"
 	case has("BREAK"):

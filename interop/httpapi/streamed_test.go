@@ -39,6 +39,7 @@ func (l *gateway) testStreamedExample(t *testing.T, argv ...string) {
 	}
 	t.Run("one after the other", func(t *testing.T) {
 		u, r := newUser(t)
+		r = r.withCommand("SEPARATE")
 		for range 3 {
 			if body := u.send(r).want(t, http.StatusOK).body; !strings.Contains(body, "word") || !strings.HasSuffix(body, "[DONE]\n\n") {
 				t.Errorf("the answer is incomplete: %q", body)

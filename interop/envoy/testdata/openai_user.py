@@ -30,11 +30,12 @@ def stream_with_usage():
 
 def conversation_with_tools():
     schema = {"type": "object", "properties": {"größe": {"type": "integer"}, "n": {"enum": [2]}}}
-    call = {"id": "1", "type": "function", "function": {"name": "f", "arguments": '{"n": 2}'}}
+    function = {"name": "f", "arguments": '{"n": 2}', "parsed_arguments": {"n": 2}}  # as from parse()
+    call = {"id": "1", "type": "function", "function": function}
     messages = [
         {"role": "user", "content": json.dumps({"tokens": 33})},
         create({"tokens": 33}).choices[0].message,
-        {"role": "assistant", "content": None, "tool_calls": [call]},
+        {"role": "assistant", "content": None, "tool_calls": [call], "parsed": {"a": 1}},
         {"role": "tool", "tool_call_id": "1", "content": [{"type": "text", "text": '"$ref": {\\'}]},
     ]
     tools = [{"type": "function", "function": {"name": "f", "parameters": schema}}]
