@@ -143,10 +143,10 @@ func (n *Node) steerClock(ctx context.Context) error {
 		n.isAfterOwnDowntime,
 		func(ctx context.Context, to clock.Millis) {
 			level, now := slog.LevelWarn, n.clock.Now()
-			if to-now <= stepThreshold {
+			if isRoutine := to-now <= stepThreshold || n.isAfterOwnDowntime(); isRoutine {
 				level = slog.LevelInfo
 			}
-			n.log.Log(ctx, level, "cluster clock steps forward", "from", int64(now), "to", int64(to))
+			n.cfg.consensusLog().Log(ctx, level, "cluster clock steps forward", "from", int64(now), "to", int64(to))
 			applied, err := n.Propose(ctx, fsm.Step{To: to})
 			if err := errors.Join(err, applied.Err); err == nil {
 				n.lag.Add(int64(now - to))

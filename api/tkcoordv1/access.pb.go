@@ -62,9 +62,9 @@ type RefusedResponse struct {
 	// The name of the node.
 	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// At most 1000 entries, most recent first.
-	Refusals []*Refusal `protobuf:"bytes,3,rep,name=refusals,proto3" json:"refusals,omitempty"`
+	Refusals []*Refusal `protobuf:"bytes,2,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	// At most 100 entries for each listener, most recent first.
-	Handshakes    []*FailedHandshake `protobuf:"bytes,4,rep,name=handshakes,proto3" json:"handshakes,omitempty"`
+	Handshakes    []*FailedHandshake `protobuf:"bytes,3,rep,name=handshakes,proto3" json:"handshakes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -929,9 +929,9 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\x0eRefusedRequest\"\x98\x01\n" +
 	"\x0fRefusedResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12/\n" +
-	"\brefusals\x18\x03 \x03(\v2\x13.tkcoord.v1.RefusalR\brefusals\x12;\n" +
+	"\brefusals\x18\x02 \x03(\v2\x13.tkcoord.v1.RefusalR\brefusals\x12;\n" +
 	"\n" +
-	"handshakes\x18\x04 \x03(\v2\x1b.tkcoord.v1.FailedHandshakeR\n" +
+	"handshakes\x18\x03 \x03(\v2\x1b.tkcoord.v1.FailedHandshakeR\n" +
 	"handshakes\"\xb8\x01\n" +
 	"\x0fFailedHandshake\x12\x1a\n" +
 	"\blistener\x18\x01 \x01(\tR\blistener\x12\x14\n" +

@@ -2294,7 +2294,7 @@ type GetTrafficResponse struct {
 	WorstOvershoot       int64  `protobuf:"varint,5,opt,name=worst_overshoot,json=worstOvershoot,proto3" json:"worst_overshoot,omitempty"`
 	WorstOvershootPolicy string `protobuf:"bytes,6,opt,name=worst_overshoot_policy,json=worstOvershootPolicy,proto3" json:"worst_overshoot_policy,omitempty"`
 	// The calls of applications that the nodes have refused in the last ten minutes, if the query names
-	// no policy. Equal entries of several nodes are added up, and the most frequent come first.
+	// no policy. Equal entries of several nodes are added up. Known callers come first, by frequency.
 	Refusals      []*Refusal `protobuf:"bytes,7,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -144,7 +144,7 @@ type ReportResponse struct {
 	KeyDenials *ListDenialsResponse `protobuf:"bytes,6,opt,name=key_denials,json=keyDenials,proto3" json:"key_denials,omitempty"`
 	// True if traffic lacks the keys that the query has asked for, because the caller may not see them.
 	KeysWithheld bool `protobuf:"varint,7,opt,name=keys_withheld,json=keysWithheld,proto3" json:"keys_withheld,omitempty"`
-	// The calls of applications that this node has refused in the last ten minutes, most recent first.
+	// The calls of applications that this node has refused in the last ten minutes.
 	Refusals      []*Refusal `protobuf:"bytes,8,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

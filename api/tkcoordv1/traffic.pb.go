@@ -458,7 +458,8 @@ func (x *TrafficCounts) GetShadowed() int64 {
 	return 0
 }
 
-// Refusal counts the calls of one caller to one method that one node has refused for one cause.
+// Refusal counts the invalid or forbidden calls of one caller that have failed with the same error.
+// If a caller has many different errors, one entry counts the rest.
 type Refusal struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name in the caller's certificate or token. It is empty if the caller presented neither.
@@ -471,7 +472,7 @@ type Refusal struct {
 	Method string `protobuf:"bytes,4,opt,name=method,proto3" json:"method,omitempty"`
 	// Why the latest call was refused, and what to change.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
-	// The number of refused calls.
+	// The number of refused calls since the last pause of ten minutes.
 	Calls int64 `protobuf:"varint,6,opt,name=calls,proto3" json:"calls,omitempty"`
 	// The time of the latest call, in Unix milliseconds on the node's wall clock.
 	LastMs int64 `protobuf:"varint,7,opt,name=last_ms,json=lastMs,proto3" json:"last_ms,omitempty"`

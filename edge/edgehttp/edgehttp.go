@@ -223,7 +223,7 @@ func (o *Options) setLimitHeaders(h http.Header, d edge.Decision) {
 	if hasLimit && d.Allowed && (len(fields) == 0 || remaining <= d.Remaining) {
 		return
 	}
-	if hasLimit {
+	if hasLimit { // The keys of h have their canonical spelling.
 		maps.DeleteFunc(h, func(name string, _ []string) bool {
 			return strings.HasPrefix(strings.TrimPrefix(name, "X-"), "Ratelimit")
 		})

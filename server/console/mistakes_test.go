@@ -22,16 +22,17 @@ func TestOverviewShowsMistakesOfApplications(t *testing.T) {
 		role, header, path, body string
 		want                     []string
 	}{
-		"policy":       {"client", json, "/v1/check", typo, []string{"of shop", `3 × POST /v1/check. Unknown policy "apii"`}},
+		"policy":       {"client", json, "/v1/check", typo, []string{"from shop", `3 × POST /v1/check. Unknown policy "apii"`}},
 		"content type": {"client", "Content-Type: text/plain", "/v1/check", typo, []string{"3 × POST /v1/check", "want application/json"}},
 		"batch":        {"client", json, "/v1/checks", batch, []string{"3 × POST /v1/checks", "not empty"}},
-		"path":         {"client", json, "/v1/chek", typo, []string{`"/v1/chek" is no operation`}},
+		"path":         {"client", json, "/v1/chek/secret", typo, []string{`"/v1/chek" is not an endpoint`, "!secret"}},
 		"proxy":        {"client", "X-Forwarded-For: 192.0.2.1", "/v1/auth/apii/ip", "", []string{"3 × GET /v1/auth/", `"apii"`}},
-		"billing":      {"support", json, "/v1/keys/set", `{"policy": "api", "key": "a", "plan": "gold"}`, []string{"of helpdesk", "gold"}},
-		"token":        {"typo", json, "/v1/check", typo, []string{"calls of an anonymous caller", "the token is not known"}},
-		"operator":     {"operator", json, "/v1/keys/set", `{"policy": "apii", "key": "a", "limit": 1}`, []string{"!Bad calls"}},
-		"stranger":     {"typo", json, "/v1/chek", typo, []string{"!Bad calls"}},
-		"denial":       {"client", json, "/v1/check", `{"policy": "api", "key": "ann", "cost": 9999}`, []string{"!Bad calls"}},
+		"billing":      {"support", json, "/v1/keys/set", `{"policy": "api", "key": "a", "plan": "gold"}`, []string{"helpdesk", "gold"}},
+		"token":        {"typo", json, "/v1/check", typo, []string{"calls from an anonymous caller", "the token is not known"}},
+		"operator":     {"operator", json, "/v1/keys/set", `{"policy": "apii", "key": "a", "limit": 1}`, []string{"!Failed calls"}},
+		"stranger":     {"typo", json, "/v1/chek", typo, []string{"!Failed calls"}},
+		"web page":     {"client", "Sec-Fetch-Site: cross-site", "/v1/chek", typo, []string{"!Failed calls"}},
+		"denial":       {"client", json, "/v1/check", `{"policy": "api", "key": "ann", "cost": 9999}`, []string{"!Failed calls"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			run(t, 3, func(b browser) {
@@ -61,12 +62,24 @@ func TestOverviewShowsMistakesOverGRPC(t *testing.T) {
 	})
 }
 
+func TestStrangersHideNoMistake(t *testing.T) {
+	run(t, 1, func(b browser) {
+		b.with("Authorization: Bearer token-of-the-client").do(http.MethodPost, "/v1/check", "{}")
+		for _, path := range []string{"check", "debit", "permits/acquire", "permits/release", "check/undo"} {
+			for _, token := range []string{"", "", "Bearer typo", "Bearer typo"} {
+				b.with("Authorization: "+token).do(http.MethodPost, "/v1/"+path, "{}")
+			}
+		}
+		b.as("reader").get("/").want(200, "Failed calls from shop", "Failed calls from an anonymous caller")
+	})
+}
+
 func TestCorrectedMistakeLeavesTheOverview(t *testing.T) {
 	run(t, 1, func(b browser) {
 		b.with("Authorization: Bearer token-of-the-client").do(http.MethodPost, "/v1/check", "{}")
 		time.Sleep(9 * time.Minute)
-		b.as("reader").get("/").want(200, "Bad calls of shop")
+		b.as("reader").get("/").want(200, "Failed calls from shop")
 		time.Sleep(2 * time.Minute)
-		b.as("reader").get("/").want(200, "!Bad calls")
+		b.as("reader").get("/").want(200, "!Failed calls")
 	})
 }

@@ -90,11 +90,11 @@ const maxRefusalNotices = 4
 // noticesOfRefusals returns the notices for the most frequent of the calls that were invalid or forbidden.
 func noticesOfRefusals(all []*tkcoordv1.Refusal) (notices []notice) {
 	for _, r := range head(all, maxRefusalNotices) {
-		title := fmt.Sprintf("Bad calls of %s, most recently from %s", cmp.Or(r.Name, "an anonymous caller"), r.Address)
+		title := fmt.Sprintf("Failed calls from %s, most recently at %s", cmp.Or(r.Name, "an anonymous caller"), r.Address)
 		notices = append(notices, notice{"warn", title, fmt.Sprintf("%d × %s. %s", r.Calls, r.Method, sentence(r.Reason))})
 	}
 	if len(all) > maxRefusalNotices {
-		notices = append(notices, notice{"warn", "More calls fail", "The command tkcoord doctor refused lists all of them."})
+		notices = append(notices, notice{"warn", "Other calls have failed too", "The command tkcoord doctor refused lists them."})
 	}
 	return notices
 }

@@ -133,7 +133,8 @@ func (g *Guard) checkRole(c *incoming.Caller, why error, method string) error {
 	return g.refuse(c, method, denial)
 }
 
-// adviseOnToken says how a caller of method presents a token. The CLI and the client libraries replace it with their own settings.
+// adviseOnToken says how a caller of method presents a token. The advice follows the first "; " of the message, where
+// the client libraries cut it off in order to name their own settings.
 func adviseOnToken(method string) string {
 	if method == envoyv1.ShouldRateLimit {
 		return `add { key: authorization, value: "Bearer TOKEN" } to the initial_metadata of Envoy's grpc_service`

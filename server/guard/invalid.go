@@ -20,20 +20,20 @@ import (
 // maxQuotedError is the length in characters to which the message of an error is cut, so that its remedy fits into maxRefusalText.
 const maxQuotedError = 400
 
-// remedies has what to change for the reason of each such error.
+// remedies maps the reason of each such error to the advice for operators.
 var remedies = map[string]string{
-	reason.UnknownPolicy:        "correct the name in the caller, or add the policy",
+	reason.UnknownPolicy:        "correct the name in the caller, or add it to the policies",
 	reason.UnknownPlan:          "correct the name in the caller, or add the plan to the policy",
 	reason.Invalid:              "correct the caller's request",
 	reason.TooLarge:             "let the caller send smaller requests",
-	reason.Unsupported:          "let the caller use an operation or a policy that fits",
+	reason.Unsupported:          "let the caller use an operation that this policy supports",
 	reason.IdempotencyKeyReused: "let the caller choose a new idempotency key for each request",
 	reason.ReferenceReused:      "let the caller choose a new reference for each payment or refund",
 	reason.RefundNotAllowed:     "allow refunds in the policy, or let the caller make none",
 }
 
-// isApplicationCall reports whether applications make the call of c, as opposed to operators, monitoring or nodes. A billing service
-// has the role support.
+// isApplicationCall reports whether a call of c comes from an application, and not from an operator, from monitoring or from a node.
+// A billing service has the role support.
 func isApplicationCall(c *incoming.Caller, method string) bool {
 	isCheckOrPermit := methods.Allows(method, access.Client) && !methods.IsPublic(method) && !methods.IsKeys(method)
 	managesKeys := methods.IsKeys(method) && c.Role != access.Operator && c.Role != access.None

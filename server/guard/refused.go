@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm/wire"
@@ -18,12 +20,18 @@ import (
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 
+// RecentRefusal is for how long tkcoord top, tkcoord doctor and the console show a failed call. If the same error recurs after a
+// longer pause, its count begins anew.
+const RecentRefusal = 10 * time.Minute
+
 const (
-	// maxRefusals bounds the number of entries in refusals. When it is reached, the least recently updated entry is evicted.
+	// maxRefusals bounds the number of entries in refusals. When it is reached, the least recently updated kind is evicted.
 	maxRefusals = 1000
-	// maxTextsOfKind bounds the entries of one refusalKind. A text may quote the request, so a caller can cause any number of texts,
-	// which must not evict the entries of other callers.
+	// maxTextsOfKind bounds the texts of one refusalKind that have entries of their own. One further entry counts all others. A text
+	// may quote the request, so a caller can cause any number of texts, which must not evict the entries of other callers.
 	maxTextsOfKind = 4
+	// otherTextsPrefix begins the text of that further entry.
+	otherTextsPrefix = "various other errors, of which the latest is: "
 	// maxRefusalText is the length in characters to which the text of a refusal is cut.
 	maxRefusalText = 500
 )
@@ -82,55 +90,70 @@ func (r *refusals) recordForbidden(c *incoming.Caller, method, text string, enfo
 
 // record counts a mistake of c in its entry. It logs each entry at most once a minute.
 func (r *refusals) record(c *incoming.Caller, m mistake) {
-	kind, text := refusalKind{c.Name, m.method, m.cause, c.Role}, wire.ValidUTF8(fmt.Sprintf("%.*s", maxRefusalText, m.text))
+	kind, text := kindOf(c, &m), wire.ValidUTF8(fmt.Sprintf("%.*s", maxRefusalText, m.text))
+	now := time.Now().UnixMilli()
 	r.mu.Lock()
-	index := r.findEntry(kind, text)
+	index := r.findEntry(kind, text, now)
+	if index == maxTextsOfKind {
+		text = otherTextsPrefix + text
+	}
 	e := r.all[kind][index]
-	e.Calls, e.LastMs, e.Address, e.Reason = e.Calls+1, time.Now().UnixMilli(), c.Address, text
+	if !e.isRecent(now) {
+		e.Calls = 0
+	}
+	e.Calls, e.LastMs, e.Address, e.Method, e.Reason = e.Calls+1, now, c.Address, m.method, text
 	e.WasServed, e.isOfApplication = m.wasServed, m.isOfApplication
 	calls := e.Calls
 	r.mu.Unlock()
 	r.log.Log(slog.LevelWarn, fmt.Sprint(kind, index), m.logMessage(), "caller", c, "method", m.method, "reason", text, "calls", calls)
 }
 
-// findEntry returns the index of the entry for a text among those of its kind, and creates the entry if there is room. Otherwise the
-// text takes over the least recently updated entry together with its count, so that the sum of a kind stays right. The caller must
-// hold r.mu.
-func (r *refusals) findEntry(kind refusalKind, text string) int {
-	entries := r.all[kind]
-	if i := slices.IndexFunc(entries, func(e *refusal) bool { return e.Reason == text }); i >= 0 {
+// kindOf returns the kind of a mistake of c. Anyone who reaches a listener can call any method without a credential, so all those calls
+// are of one kind. Only those of an Envoy are kept apart, because it may then allow all requests.
+func kindOf(c *incoming.Caller, m *mistake) refusalKind {
+	if isStranger := c.Via == "" && m.cause == reason.Forbidden; isStranger && m.method != envoyv1.ShouldRateLimit {
+		return refusalKind{name: c.Name, cause: m.cause}
+	}
+	return refusalKind{c.Name, m.method, m.cause, c.Role}
+}
+
+// isRecent reports whether e has been updated within RecentRefusal before now, which is in Unix ms.
+func (e *refusal) isRecent(now int64) bool { return now-e.LastMs <= RecentRefusal.Milliseconds() }
+
+// findEntry returns the index of the entry for a text among those of its kind, and creates the entry if necessary. If the kind has no
+// room, the text takes the place of one that is no longer recent. Otherwise the result is maxTextsOfKind, the index of the entry for all
+// other texts. The caller must hold r.mu.
+func (r *refusals) findEntry(kind refusalKind, text string, now int64) int {
+	own := r.all[kind][:min(len(r.all[kind]), maxTextsOfKind)]
+	if i := slices.IndexFunc(own, func(e *refusal) bool { return e.Reason == text }); i >= 0 {
 		return i
 	}
-	if len(entries) == maxTextsOfKind {
-		return slices.Index(entries, slices.MinFunc(entries, compareAge))
+	if i := slices.IndexFunc(own, func(e *refusal) bool { return !e.isRecent(now) }); i >= 0 && len(own) == maxTextsOfKind {
+		return i
 	}
-	if r.size == maxRefusals {
-		r.evictOldest()
+	if len(r.all[kind]) <= maxTextsOfKind {
+		if r.size >= maxRefusals {
+			r.evictOldest()
+		}
+		r.size++
+		entry := &tkcoordv1.Refusal{Name: kind.name, Role: string(kind.role), Cause: kind.cause}
+		r.all[kind] = append(r.all[kind], &refusal{Refusal: entry})
 	}
-	r.size++
-	r.all[kind] = append(r.all[kind], &refusal{
-		Refusal: &tkcoordv1.Refusal{Name: kind.name, Role: string(kind.role), Method: kind.method, Cause: kind.cause},
-	})
 	return len(r.all[kind]) - 1
 }
 
-// compareAge orders entries from the least recently updated one to the latest.
-func compareAge(a, b *refusal) int { return cmp.Compare(a.LastMs, b.LastMs) }
-
-// evictOldest removes the least recently updated entry. The caller must hold r.mu.
+// evictOldest removes the entries of the kind that was least recently updated. The caller must hold r.mu.
 func (r *refusals) evictOldest() {
-	var oldest *refusal
-	var itsKind refusalKind
+	var oldest refusalKind
+	oldestMs := int64(math.MaxInt64)
 	for kind, entries := range r.all {
-		if e := slices.MinFunc(entries, compareAge); oldest == nil || e.LastMs < oldest.LastMs {
-			oldest, itsKind = e, kind
+		latest := slices.MaxFunc(entries, func(a, b *refusal) int { return cmp.Compare(a.LastMs, b.LastMs) })
+		if latest.LastMs < oldestMs {
+			oldest, oldestMs = kind, latest.LastMs
 		}
 	}
-	r.size--
-	r.all[itsKind] = slices.DeleteFunc(r.all[itsKind], func(e *refusal) bool { return e == oldest })
-	if len(r.all[itsKind]) == 0 {
-		delete(r.all, itsKind)
-	}
+	r.size -= len(r.all[oldest])
+	delete(r.all, oldest)
 }
 
 // list returns copies of the entries that keep selects, most recent first.
@@ -156,7 +179,8 @@ func (g *Guard) Refusals() []*tkcoordv1.Refusal {
 	return g.refusals.list(func(*refusal) bool { return true })
 }
 
-// RefusalsOfApplications is like Refusals, but lists only the calls of applications that have failed since a time on the wall clock.
-func (g *Guard) RefusalsOfApplications(since time.Time) []*tkcoordv1.Refusal {
-	return g.refusals.list(func(e *refusal) bool { return e.isOfApplication && e.LastMs >= since.UnixMilli() })
+// RefusalsOfApplications is like Refusals, but lists only the calls of applications that have failed within RecentRefusal.
+func (g *Guard) RefusalsOfApplications() []*tkcoordv1.Refusal {
+	now := time.Now().UnixMilli()
+	return g.refusals.list(func(e *refusal) bool { return e.isOfApplication && e.isRecent(now) })
 }

@@ -106,7 +106,8 @@ func parseAuthRule(text string) (authRule, error) {
 		if !valid || !isInPlace {
 			return rule, invalidf("rule: got %.64q, want ip, header=NAME or key=KEY, then any of cost=N, deny=STATUS and plan=NAME. "+
 				"preflight=POLICY may follow header, and hops=N and ipv6=BITS may follow ip or preflight. "+
-				"The header must not be Authorization or X-Forwarded-For. Escape only the values", field)
+				"The header must not be Authorization or X-Forwarded-For. "+
+				"Percent-encode the values, but not the commas and equals signs between them", field)
 		}
 		seen[name] = true
 	}
@@ -183,7 +184,7 @@ func (s *Server) addForwardAuth(api *router) {
 		forwardAuth: true, summary: "Charge a request on behalf of nginx, Caddy, Traefik or Envoy",
 		description: "An allowed request gets 200 and a denied one 429, both with RateLimit headers and without a body. If the " +
 			"cluster cannot decide the request, and the node does not fail open, the status is 503. All methods have the same effect, " +
-			"and the query is ignored.",
+			"and the query is ignored. The commas and equals signs of a rule must not be percent-encoded, which generated clients do.",
 	}, s.forwardAuth)
 	responses := api.OpenAPI().Paths[authPath].Get.Responses
 	responses["200"].Description = "The request is allowed. The response has no body."

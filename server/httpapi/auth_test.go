@@ -180,6 +180,6 @@ func TestEscapedValueStaysOneValue(t *testing.T) {
 			c.wantRemaining(key, 8)
 		}
 		proxy.get("/v1/auth/api/key=ann,plan=%70ro").want(200).wantHeader("RateLimit-Limit", "20")
-		proxy.get("/v1/auth/api/key%3Dann%2Cplan%3Dpro").wantDetail(422, "Escape only the values")
+		proxy.get("/v1/auth/api/key%3Dann%2Cplan%3Dpro").wantDetail(422, "Percent-encode the values")
 	})
 }

@@ -81,6 +81,9 @@ func (k *chargedKey) UnmarshalJSON(data []byte) error {
 	if json.Unmarshal(data, (*string)(k)) == nil {
 		return nil
 	}
+	if string(data) == "-0" {
+		data = data[1:]
+	}
 	return json.Unmarshal(data, (*json.Number)(k))
 }
 

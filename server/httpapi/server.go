@@ -234,8 +234,11 @@ var unknownOperation = operation{method: "HTTP", path: "/v1/...", rpc: throttlek
 
 // refuseUnrouted responds with p to a request that matches no operation.
 func (s *Server) refuseUnrouted(w http.ResponseWriter, r *http.Request, p *Problem) {
-	if strings.Contains(r.URL.Path, "/v1/") { // Browsers also ask for other paths.
-		p.hiddenDetail = fmt.Sprintf("%.10s %.100q is no operation of the API, which /openapi.json describes", r.Method, r.URL.Path)
+	// Browsers also ask for other paths, and any web page can make a browser send a request.
+	before, after, isForAPI := strings.Cut(r.URL.Path, "/v1/")
+	if isForAPI && s.checkHost(r) == nil && checkOrigin(r) == nil {
+		name, _, _ := strings.Cut(after, "/") // The rest may have a key.
+		p.hiddenDetail = fmt.Sprintf("the %.10s under %.100q is not an endpoint; see /openapi.json", r.Method, before+"/v1/"+name)
 		s.noteProblem(r, &unknownOperation, p)
 	}
 	p.write(w)

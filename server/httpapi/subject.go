@@ -65,6 +65,9 @@ func (k *chargedKey) bind(value any) *Violation {
 			return &Violation{Message: fmt.Sprintf(
 				"expected a string, or a whole number of at most %d characters without a decimal point or an exponent", maxNumericKey)}
 		}
+		if value == "-0" {
+			value = "0"
+		}
 		*k = chargedKey(strings.Clone(string(value))) // The node's statistics keep keys, and must not keep the whole body.
 	default:
 		return &Violation{Message: "expected a string or a whole number"}

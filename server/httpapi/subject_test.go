@@ -17,6 +17,7 @@ func TestWholeNumberIsTheKeyOfItsDigits(t *testing.T) {
 			c.post("/v1/reservations", body+`, "also": [{"policy": "tokens", "key": `+key+`}]}`).
 				want(200, "parts.0.remaining=5", `parts.1.key="`+key+`"`)
 		}
+		c.post("/v1/peek", `{"policy": "api", "key": -0}`).want(200, "remaining=5")
 		c.wantRemaining("9007199254740992", 10) // A float64 would have rounded its neighbour to this key.
 	})
 }

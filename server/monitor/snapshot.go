@@ -32,7 +32,7 @@ type Snapshot struct {
 	RecentDenials     []RecentDenial     `json:"recentDenials"` // oldest first
 	RecentFences      []Fence            `json:"recentFences"`  // oldest first
 	Health            *Health            `json:"health,omitempty"`
-	// FailingCalls has the most frequent first. Only the snapshots for tkcoord top have this field.
+	// FailingCalls has those of known callers first, by frequency. Only the snapshots for tkcoord top have this field.
 	FailingCalls []FailingCall `json:"failingCalls,omitempty"`
 }
 

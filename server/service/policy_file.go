@@ -118,7 +118,8 @@ func (f *PolicyFile) wasAttempted(revision Revision) bool {
 	return f.attempted == revision
 }
 
-// ErrEditSuperseded means that a revision was not applied, because the file has changed again or another caller has been faster.
+// ErrEditSuperseded means that a revision was not applied, because the file has changed again or the node has already
+// attempted that revision.
 var ErrEditSuperseded = errors.New("the edit of the policy file is superseded")
 
 // A RefusedFileError says why a node has not applied its PolicyFile.

@@ -3,30 +3,39 @@ package service
 import (
 	"cmp"
 	"slices"
-	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/monitor"
 )
 
-// RecentRefusal is for how long tkcoord top, tkcoord doctor and the console show a mistake of a caller after its last occurrence.
-const RecentRefusal = 10 * time.Minute
-
 // maxRefusalsShown bounds the refusals in the report of one node, and those of the whole cluster.
 const maxRefusalsShown = 20
 
 // A refusalLister is guard.Guard.RefusalsOfApplications. It may be nil.
-type refusalLister func(since time.Time) []*tkcoordv1.Refusal
+type refusalLister func() []*tkcoordv1.Refusal
 
-// listRecent returns the latest refusals of this node.
+// listRecent returns the most important refusals of this node.
 func (list refusalLister) listRecent() []*tkcoordv1.Refusal {
 	if list == nil {
 		return nil
 	}
-	return head(list(time.Now().Add(-RecentRefusal)), maxRefusalsShown)
+	return selectImportant(list())
 }
 
-// mergeWith returns the recent refusals of this node and of the nodes that have sent the reports, most frequent first. Equal entries
+// selectImportant sorts refusals and returns the first ones. Those of known callers come first, so that a stranger cannot hide them,
+// and then the most frequent.
+func selectImportant(all []*tkcoordv1.Refusal) []*tkcoordv1.Refusal {
+	rank := func(r *tkcoordv1.Refusal) int {
+		if r.Name == "" {
+			return 1
+		}
+		return 0
+	}
+	slices.SortStableFunc(all, func(a, b *tkcoordv1.Refusal) int { return cmp.Or(rank(a)-rank(b), cmp.Compare(b.Calls, a.Calls)) })
+	return head(all, maxRefusalsShown)
+}
+
+// mergeWith returns the recent refusals of this node and of the nodes that have sent the reports, most important first. Equal entries
 // of several nodes become one, which has the address of the latest call.
 func (list refusalLister) mergeWith(reports []*tkcoordv1.ReportResponse) (merged []*tkcoordv1.Refusal) {
 	all := list.listRecent()
@@ -44,8 +53,7 @@ func (list refusalLister) mergeWith(reports []*tkcoordv1.ReportResponse) (merged
 			merged[i].Calls += r.Calls
 		}
 	}
-	slices.SortStableFunc(merged, func(a, b *tkcoordv1.Refusal) int { return cmp.Compare(b.Calls, a.Calls) })
-	return head(merged, maxRefusalsShown)
+	return selectImportant(merged)
 }
 
 // convertRefusals converts refusals for a monitor.Snapshot.

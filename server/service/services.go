@@ -46,7 +46,7 @@ type Config struct {
 	IsAuthDisabled bool
 	DrainReplaced  func(node, fingerprint string, askedAt time.Time)
 	// ListRefusals is guard.Guard.RefusalsOfApplications. It may be nil.
-	ListRefusals func(since time.Time) []*tkcoordv1.Refusal
+	ListRefusals func() []*tkcoordv1.Refusal
 	// Files lists the reloaded files that no other field stands for. It may be empty.
 	Files []ReloadedFile
 	// PolicyFile is the only source of the policies, unless it is nil.

@@ -283,7 +283,7 @@ func (c *Cluster) reportProblem(ctx context.Context, err error, reported problem
 // explain returns the reason for an operator why the process is not ready after err, which has the given kind.
 func (c *Cluster) explain(ctx context.Context, kind problemKind, err error) error {
 	addresses, message := strings.Join(c.cfg.SDK.Addresses, ", "), status.Convert(err).Message()
-	const advice = "give the edge a token or a certificate with the role edge"
+	const advice = "give the edge a token or a certificate with the role edge, as with --token-file or TKCOORD_TOKEN"
 	switch kind {
 	case noNode:
 		if c.cfg.ExplainUnreachable != nil {
@@ -300,6 +300,7 @@ func (c *Cluster) explain(ctx context.Context, kind problemKind, err error) erro
 		return fmt.Errorf("another cluster than before responds at %s: correct the addresses, or restart the edge if you have "+
 			"replaced the cluster", addresses)
 	case wrongCredential:
+		message, _, _ = strings.Cut(message, "; ") // The node's advice is about headers.
 		return fmt.Errorf("the cluster refuses its credential (%s): %s", message, advice)
 	}
 	return fmt.Errorf("its credential has the wrong role (%s): %s", message, advice)

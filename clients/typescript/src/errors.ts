@@ -36,7 +36,8 @@ function explain({ status, detail }: Problem): string {
   if (status !== 401) return detail;
   return (
     `${detail.split("; ")[0]}; set TKCOORD_TOKEN_FILE or the option tokenFile to a file with a ` +
-    "valid token, such as app.token in a standalone node's data"
+    "valid token: a standalone node's data directory has app.token for checks, and billing.token " +
+    "for changing keys"
   );
 }
 

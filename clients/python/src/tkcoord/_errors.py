@@ -34,7 +34,8 @@ class APIError(Error):
         if problem.status == HTTPStatus.UNAUTHORIZED:  # The node's advice is about headers.
             detail = (
                 f"{detail.partition('; ')[0]}; set TKCOORD_TOKEN_FILE or the argument token_file to"
-                " a file with a valid token, such as app.token in a standalone node's data"
+                " a file with a valid token: a standalone node's data directory has app.token for"
+                " checks, and billing.token for changing keys"
             )
         super().__init__(f"{detail} ({problem.reason})")
         self.reason = problem.reason

@@ -15,15 +15,15 @@ import (
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
-	"github.com/tkcoord/tkcoord/server/service"
 )
 
 const (
 	// maxBackupAge leaves a daily backup two hours to be late, like the alert TkcoordBackupOld.
 	maxBackupAge = 26 * time.Hour
 	// recentRefusal is how long a refused caller or a failed handshake counts as a current problem.
-	recentRefusal = service.RecentRefusal
+	recentRefusal = guard.RecentRefusal
 	// maxRefusalFindings bounds the findings about refused callers.
 	maxRefusalFindings = 5
 	// diskWarningFactor is the multiple of its needs below which a node's free space gets a warning,
@@ -517,22 +517,25 @@ func (d *diagnosis) examineRefusals(ctx context.Context, c *client, results []st
 
 // addRefusals adds findings for refusals, which are sorted newest first. A misconfigured caller is
 // usually refused by every node and from many hosts. Such repetitions come last, so that they do not
-// displace other problems from the maxRefusalFindings that are shown.
+// displace other problems from the maxRefusalFindings that are shown. Callers with a role come first,
+// because any stranger can cause refusals.
 func (d *diagnosis) addRefusals(refusals []refusedCall) {
 	type problem struct{ name, role, method, listener, cause string }
 	seen := make(map[problem]bool)
-	var distinct, repeated []refusedCall
+	var withRole, distinct, repeated []refusedCall
 	for _, x := range refusals {
 		if p := (problem{x.Name, x.Role, x.Method, x.Listener, x.Cause}); seen[p] {
 			repeated = append(repeated, x)
+		} else if x.Role != "" {
+			seen[p], withRole = true, append(withRole, x)
 		} else {
 			seen[p], distinct = true, append(distinct, x)
 		}
 	}
 	shown := make(map[string]int)
-	for _, x := range slices.Concat(distinct, repeated) {
+	for _, x := range slices.Concat(withRole, distinct, repeated) {
 		f := finding{Check: checkRefused, Severity: severityWarn, Summary: x.summary(), Advice: sentence(cmp.Or(x.Reason, "refused"))}
-		if !x.Passed && (x.Listener == "envoy" || strings.HasPrefix(x.Method, "/envoy.")) {
+		if !x.Passed && !x.isInvalid() && (x.Listener == "envoy" || strings.HasPrefix(x.Method, "/envoy.")) {
 			f.Severity, f.Summary = severityFail, f.Summary+": an Envoy may be letting all requests pass"
 		}
 		shown[f.Severity]++

@@ -23,9 +23,10 @@ requests were invalid, the peers whose handshake failed on any listener, and
 what to change.
 
 Each node remembers them since it started, whereas 'tkcoord doctor' reports only
-those of the last 10 minutes. A node with --roles warn records forbidden calls
-but still serves them. Switch to --roles enforce once no legitimate caller is
-listed. The exit code is 3 if anything is listed.`,
+those of the last 10 minutes. A count of calls begins anew after such a pause. A
+node with --roles warn records forbidden calls but still serves them. Switch to
+--roles enforce once no legitimate caller is listed. The exit code is 3 if
+anything is listed.`,
 		Example:           "  tkcoord doctor refused\n  tkcoord doctor refused -o json | jq -r '.refused[].name'",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,

@@ -127,11 +127,14 @@ func (o *serveOptions) newPolicyFile(log *slog.Logger) *service.PolicyFile {
 	if o.standalone.policies == "" {
 		return nil
 	}
-	path, tokenFile := absolutePath(o.standalone.policies), o.access.operatorToken.file
+	path, tokenFile := o.standalone.policies, o.access.operatorToken.file
+	if path != stdinPath {
+		path = absolutePath(path) // The working directory may be replaced, for example behind a symbolic link.
+	}
 	return &service.PolicyFile{
 		Path: path,
 		Read: func(ctx context.Context) (service.PolicyFileContent, error) {
-			return readPolicyFile(ctx, o.standalone.policies, log)
+			return readPolicyFile(ctx, path, log)
 		},
 		FormatCommand: func(forgotten []string) string {
 			command := "tkcoord policy apply -f " + shellWord(path) + " --prune"
@@ -242,9 +245,9 @@ func (o *serveOptions) describeAccess(s *server.Server) string {
 		return ""
 	}
 	var text strings.Builder
-	unnamed := o.access.tokens()
+	otherTokens := o.access.tokens()
 	if s.APIAddr() != nil {
-		unnamed = slices.DeleteFunc(unnamed, func(t *tokenOptions) bool { return t == &o.access.appToken })
+		otherTokens = slices.DeleteFunc(otherTokens, func(t *tokenOptions) bool { return t == &o.access.appToken })
 		url := o.apiURL(s)
 		fmt.Fprintf(&text, "\nThe console is at %s/\nAn application needs:\n    TKCOORD_URLS=%[1]s\n", url)
 		if app := &o.access.appToken; app.file != "" {
@@ -252,11 +255,14 @@ func (o *serveOptions) describeAccess(s *server.Server) string {
 		} else if app.isSet() {
 			fmt.Fprintf(&text, "    TKCOORD_TOKEN=$%s\n", envName(app.setting()))
 		}
+		if o.tls.CA != "" {
+			fmt.Fprintf(&text, "    TKCOORD_TLS_CA=%s\n", shellWord(absolutePath(o.tls.CA)))
+		}
 	}
 	if o.insecure {
 		return text.String() + "No call needs a token, because of --insecure.\n\n"
 	}
-	for _, t := range unnamed {
+	for _, t := range otherTokens {
 		place := envName(t.setting())
 		if t.file != "" {
 			place = absolutePath(t.file)

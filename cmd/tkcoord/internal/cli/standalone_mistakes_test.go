@@ -41,15 +41,15 @@ func TestBrokenIntegrationIsVisible(t *testing.T) {
 			requestWithToken(t, nil, http.MethodPost, "http://"+n.api+"/v1/check", n.token("app"), body)
 		}
 	}
-	mistakes := []string{"reprots", "or add the policy", "gold", "or add the plan", "body.user"}
+	mistakes := []string{"reprots", "or add it to the policies", "gold", "or add the plan", "body.user"}
 	d, _ := runDoctor(t, n.asOperator()...)
 	d.wants(t, severityWarn, checkRefused, "app (edge) from 127.0.0.1:", "20 invalid calls of POST /v1/check", "reprots")
 	wantSays(t, n.operate("doctor", "refused"), exitNo, mistakes...)
-	wantSays(t, n.operate("top"), exitDone, append(mistakes, "app from 127.0.0.1:", "20 bad calls")...)
-	wantInOutput(t, n.consolePage("/"), append(mistakes, "Bad calls of app")...)
+	wantSays(t, n.operate("top"), exitDone, append(mistakes, "app from 127.0.0.1:", "20 failed calls")...)
+	wantInOutput(t, n.consolePage("/"), append(mistakes, "Failed calls from app")...)
 	log := n.awaitOutput(0, `invalid request.*body.user.*\n`)
 	wantInOutput(t, log, append(mistakes, "caller.name=app")...)
-	if lines := strings.Count(log, "invalid request"); lines > 6 { // A slow machine may reach a second minute.
+	if lines := strings.Count(log, "invalid request"); lines >= 20 { // A slow machine may reach further minutes.
 		t.Errorf("the log has %d lines about 3 mistakes", lines)
 	}
 }
@@ -57,7 +57,7 @@ func TestBrokenIntegrationIsVisible(t *testing.T) {
 func TestStandaloneFeelsLikeOneProgram(t *testing.T) {
 	t.Parallel()
 	n := newStandalone(t, dailyLimits("reports 10")+"  leased: { limit: 1000, period: day, leasing: {} }\n")
-	clusterTerms := regexp.MustCompile(`(?i)\bterm\b|region|follower|candidate|leader|leading|election|voter|raft`)
+	clusterTerms := regexp.MustCompile(`(?i)\bterm\b|region|follower|candidate|leader|leading|election|voter|raft|level=WARN`)
 	tags := regexp.MustCompile(`<[^>]*>`)
 	for range 2 {
 		n.startReady()

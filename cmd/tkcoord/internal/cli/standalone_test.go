@@ -408,3 +408,27 @@ func TestStandaloneSettings(t *testing.T) {
 		}
 	}
 }
+
+// A deployment may switch a symbolic link to the directory in which the node was started.
+func TestPolicyFileIsReadByItsAbsolutePath(t *testing.T) {
+	dir := t.TempDir()
+	current := filepath.Join(dir, "current")
+	deploy := func(policy string) {
+		_ = os.Remove(current) // The link does not exist at first.
+		if err := os.Symlink(filepath.Dir(fileOf(t, "policies.yaml", dailyLimits(policy+" 1"))), current); err != nil {
+			t.Skip(err)
+		}
+	}
+	deploy("old")
+	t.Chdir(current)
+	o := serveOptions{standalone: standaloneOptions{policies: "policies.yaml"}}
+	file := o.newPolicyFile(slog.New(slog.DiscardHandler))
+	deploy("new")
+	content, err := file.Read(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if policies, err := content.Parse(); err != nil || policies[0].Name != "new" {
+		t.Errorf("got %v and %v, want the policy of the new directory", policies, err)
+	}
+}

@@ -223,11 +223,11 @@ func describeFailingCalls(all []monitor.FailingCall) string {
 	var b strings.Builder
 	for _, c := range all[:min(len(all), maxNamed)] {
 		b.WriteString(wrapText("", oneLine(fmt.Sprintf("! %s from %s: %s of %s",
-			cmp.Or(c.Caller, "anonymous"), c.Address, pluralize(c.Calls, "bad call"), methodLabel(c.Method)))))
+			cmp.Or(c.Caller, "anonymous"), c.Address, pluralize(c.Calls, "failed call"), methodLabel(c.Method)))))
 		b.WriteString(wrapText("    ", oneLine(c.Error)))
 	}
 	if len(all) > maxNamed {
-		b.WriteString("! More calls fail: tkcoord doctor refused lists all of them.\n")
+		b.WriteString("! Other calls have failed too: see tkcoord doctor refused.\n")
 	}
 	return b.String()
 }

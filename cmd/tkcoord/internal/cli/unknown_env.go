@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
+
 	"github.com/tkcoord/tkcoord/internal/spelling"
 )
 
@@ -20,7 +21,7 @@ var kubernetesEnvPattern = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT(_\w+)
 // node would run without that setting. The other variables may have another purpose, so their names
 // are only returned.
 func unknownEnvVars(flags *pflag.FlagSet, environ []string) (others []string, err error) {
-	known := []string{tokenVariable, lockTokenVariable}
+	known := []string{tokenVariable, lockTokenVariable, "TKCOORD_URLS"} // A standalone node tells its user to set the last one.
 	for _, name := range slices.Concat(globalFlags, devOnlySettings) {
 		known = append(known, envName(name))
 	}
