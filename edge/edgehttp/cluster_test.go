@@ -190,7 +190,7 @@ func TestTwoLimitsShowTheTighter(t *testing.T) {
 		e := servertest.NewCluster(t, policies).NewEdge()
 		for style, header := range map[headers.Style]string{headers.Draft: "RateLimit-Limit", headers.Legacy: "X-RateLimit-Limit"} {
 			for _, plans := range [][]string{{"", "pro"}, {"pro", ""}} {
-				var h http.Handler = http.NotFoundHandler()
+				h := http.NotFoundHandler()
 				for i, plan := range plans {
 					o := edgehttp.DefaultOptions()
 					o.Style, o.Key = style, func(*http.Request) string { return fmt.Sprint(style, plans, i) }
