@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/tkcoord/tkcoord/jepsen/run"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 	"golang.org/x/sync/errgroup"
 )
 
@@ -26,19 +27,18 @@ type scenarioFunc func(ctx context.Context, out io.Writer, s run.Scenario) (outc
 // outcomes in the order of the scenarios. If parallel is above 1, each line of the output begins with
 // the name of its scenario.
 //
-// The scenarios with regions run last, and one at a time. Their three clusters can keep two cores
-// busy, and a scenario beside them would then fail for lack of traffic.
+// The scenarios for which needsWholeMachine is true run last, and one at a time.
 //
 // A failed verdict stops nothing. The first error cancels the running scenarios, and is returned
 // once they have ended. No further scenario starts after it.
 func runScenarios(ctx context.Context, out io.Writer, scenarios []run.Scenario, parallel int, runOne scenarioFunc) ([]outcome, error) {
 	var outMutex sync.Mutex
 	outcomes := make([]outcome, len(scenarios))
-	runSome := func(withRegions bool, atOnce int) error {
+	runSome := func(withWholeMachine bool, atOnce int) error {
 		group, ctx := errgroup.WithContext(ctx)
 		group.SetLimit(atOnce)
 		for i, s := range scenarios {
-			if s.HasRegions() != withRegions {
+			if needsWholeMachine(s) != withWholeMachine {
 				continue
 			}
 			s.SharesMachine = atOnce > 1
@@ -64,6 +64,10 @@ func runScenarios(ctx context.Context, out io.Writer, scenarios []run.Scenario, 
 	}
 	return outcomes, nil
 }
+
+// needsWholeMachine reports whether s can keep two cores of a slow machine busy, so that it and a scenario beside it would fail for
+// lack of traffic. That holds for the three clusters of a scenario with regions, and for the traffic to all kinds of limits at once.
+func needsWholeMachine(s run.Scenario) bool { return s.HasRegions() || s.Workload == workload.AllKinds }
 
 // A prefixWriter lets concurrent scenarios share one writer. It passes on only whole lines, and puts
 // a prefix before each. It is safe for concurrent use.

@@ -53,9 +53,9 @@ with a report in report.html.
 
 Without flags it draws workload, faults and setup from a new seed, which the
 report and the last line name. With --ci it runs the standard scenarios
-instead, with --untimed and with seed 1 unless --seed is given. A scenario without
-regions needs at most about one core, so --parallel may be the number of cores.
-Scenarios with regions always run one at a time.
+instead, with --untimed and with seed 1 unless --seed is given. Most scenarios need
+at most about one core, so --parallel may be the number of cores. Scenarios with
+regions or with the workload all-kinds need two, and always run one at a time.
 
 With --policies it tests your own policy file, on a cluster, a --standalone node
 or --regions. It sends traffic above and below each limit through the Go SDK, the
@@ -79,7 +79,7 @@ done or the only scenario was skipped.`,
 	c.Flags().BoolVar(&f.ci, "ci", false, "run the standard scenarios")
 	c.Flags().StringSliceVar(&f.only, "only", nil, "with --ci, run only the scenarios with these `names`, see tkjepsen list")
 	c.Flags().StringSliceVar(&f.except, "except", nil, "with --ci, leave out the scenarios with these `names`")
-	c.Flags().IntVar(&f.parallel, "parallel", 1, "with --ci, the `number` of scenarios without regions that run at once")
+	c.Flags().IntVar(&f.parallel, "parallel", 1, "with --ci, the `number` of scenarios that may run at once")
 	c.Flags().Uint64Var(&s.Seed, "seed", 0, "`seed` of what is drawn; 0 draws one")
 	c.Flags().StringVar(&s.Workload, "workload", s.Workload, "`name` of the workload, see tkjepsen list")
 	c.Flags().StringSliceVar(&s.Policies, "policies", nil, "`files` with your own policies, to test instead of a workload")

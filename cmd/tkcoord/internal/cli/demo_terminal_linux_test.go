@@ -11,8 +11,9 @@ import (
 
 // The real program shows its whole screen even in a terminal of 80x24, the size that it assumes for a new pseudoterminal.
 // Ctrl-C ends it with a summary.
+//
+// The test is not parallel, because its six nodes and six edges and the clusters of other tests would starve each other.
 func TestDemoInATerminal(t *testing.T) {
-	t.Parallel()
 	cmd := exec.Command(os.Args[0], "dev", "--base-port=0", "--regions=us,eu,ap", "--demo", "--kill-leader=4s")
 	cmd.Env = append(os.Environ(), asProgram+"=1", "TMPDIR="+t.TempDir())
 	p := startOnPty(t, cmd)

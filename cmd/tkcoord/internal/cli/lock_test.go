@@ -109,7 +109,12 @@ func (l *locked) exits(t *testing.T, code int) {
 	select {
 	case <-l.ended:
 	case <-time.After(testTimeout):
-		t.Fatalf("it did not end within %v", testTimeout)
+		_ = l.Process.Signal(syscall.SIGQUIT) // The program prints its goroutines, which tell a hang from a slow machine.
+		select {
+		case <-l.ended:
+		case <-time.After(testTimeout):
+		}
+		t.Fatalf("the program did not end within %v", testTimeout)
 	}
 	if got := l.ProcessState.ExitCode(); got != code {
 		t.Errorf("exit code %d, want %d; it said:\n%s", got, code, l.out)
