@@ -220,7 +220,8 @@ func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.D
 func (o *Options) setLimitHeaders(h http.Header, d edge.Decision) {
 	fields := o.Style.Of(d, o.PolicyName)
 	remaining, hasLimit := remainingIn(h)
-	if hasLimit && d.Allowed && (len(fields) == 0 || remaining <= d.Remaining) {
+	isEarlierTighter := len(fields) == 0 || remaining <= d.Remaining
+	if hasLimit && d.Allowed && isEarlierTighter {
 		return
 	}
 	if hasLimit { // The keys of h have their canonical spelling.

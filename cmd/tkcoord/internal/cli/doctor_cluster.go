@@ -535,7 +535,8 @@ func (d *diagnosis) addRefusals(refusals []refusedCall) {
 	shown := make(map[string]int)
 	for _, x := range slices.Concat(withRole, distinct, repeated) {
 		f := finding{Check: checkRefused, Severity: severityWarn, Summary: x.summary(), Advice: sentence(cmp.Or(x.Reason, "refused"))}
-		if !x.Passed && !x.isInvalid() && (x.Listener == "envoy" || strings.HasPrefix(x.Method, "/envoy.")) {
+		isFromEnvoy := x.Listener == "envoy" || strings.HasPrefix(x.Method, "/envoy.")
+		if isFromEnvoy && !x.Passed && !x.isInvalid() {
 			f.Severity, f.Summary = severityFail, f.Summary+": an Envoy may be letting all requests pass"
 		}
 		shown[f.Severity]++
