@@ -49,6 +49,7 @@ TKCOORD_BACKUP_DIR=backups
 TKCOORD_BACKUP_EVERY=2s
 TKCOORD_JOURNAL=journal.jsonl
 TKCOORD_ENVOY=192.0.2.1:7704
+TKCOORD_BILLING_TOKEN_FILE=
 END
 scp policies.yaml tkcoord.env 192.0.2.1:/etc/tkcoord/
 rm policies.yaml tkcoord.env
@@ -125,6 +126,7 @@ until tkcoord snapshot inspect $(newest) | grep 'node-1, node-2, node-3'; do sle
 	r.mustExecute(shellBlock(`for ip in 192.0.2.1 192.0.2.2 192.0.2.3; do
     until grep -q '"used":250' $ip/journal.jsonl && ls $ip/backups/*.entries; do sleep 0.1; done
     grep "^ready .* envoy=$ip:" $ip/log | grep -q ' raft='
+    [ -z "$(grep _TOKEN $ip/tkcoord-etc/tkcoord.env)" ] # Such a token would stay valid after its removal from callers.yaml.
 done`))
 
 	r.mustExecute(shellBlock(`until tkcoord operator member safe node-1 && tkcoord operator member transfer node-1; do sleep 1; done
