@@ -145,14 +145,12 @@ func (u *user) followQuickstart(program, check string) {
 	u.wantNoNodeLeft()
 }
 
-// A user without Go follows the pages on installing, and then runs the quickstart and unit tests.
+// A user without Go follows the page on installing, and then runs the quickstart and unit tests.
 func TestInstall(t *testing.T) {
 	requireRelease(t, "python3", "node", "npm", "npx")
 	var blocks []string
-	for _, page := range []string{"docs/install.md", "README.md"} {
-		for _, match := range installBlock.FindAllStringSubmatch(readText(t, "../../"+page), -1) {
-			blocks = append(blocks, strings.ReplaceAll(match[1], "linux-amd64", "linux-"+runtime.GOARCH))
-		}
+	for _, match := range installBlock.FindAllStringSubmatch(readText(t, "../../docs/install.md"), -1) {
+		blocks = append(blocks, strings.ReplaceAll(match[1], "linux-amd64", "linux-"+runtime.GOARCH))
 	}
 	if len(blocks) < 3 {
 		t.Fatalf("found the blocks %q, want one for Python, one for Node.js and one for the archive", blocks)

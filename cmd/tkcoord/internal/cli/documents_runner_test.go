@@ -105,7 +105,7 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, path := range examples {
+	for _, path := range append(examples, "../../../../examples/nginx/nginx.conf") {
 		if strings.HasSuffix(path, "_test.go") {
 			continue
 		}

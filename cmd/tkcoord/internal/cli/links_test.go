@@ -134,3 +134,22 @@ func anchorsOf(t *testing.T, page string) map[string]bool {
 	}
 	return anchors
 }
+
+// Readers arrive at any page, so each page defines these terms of ours, in italics, or links them where it first uses them.
+func TestPagesDefineOurTerms(t *testing.T) {
+	t.Parallel()
+	notProse := regexp.MustCompile("(?s:```.*?```)|`.*?`|\\(\\S*#\\S*\\)|(?m:^#.*)")
+	for _, page := range findPages(t, "README.md", "docs/*.md", "docs/*/*.md") {
+		if page == "docs/reference/glossary.md" {
+			continue
+		}
+		prose := notProse.ReplaceAllString(docpage.Read(t, filepath.Join("../../../..", page)), "")
+		for _, term := range []string{`stacks?`, `further\s+windows?`} {
+			firstUse := regexp.MustCompile(`(?i)[*\[]?\b` + term + `\b[*\]]?`).FindString(prose)
+			isDefinedOrLinked := len(firstUse) == len(strings.Trim(firstUse, "*[]"))+2
+			if firstUse != "" && !isDefinedOrLinked {
+				t.Errorf("%s uses %q before it defines the term or links to its definition", page, firstUse)
+			}
+		}
+	}
+}
