@@ -18,11 +18,23 @@ ROOT = HERE.parents[1]
 DOCS, SITE = ROOT / "docs", ROOT / "site"
 SOURCE_URL = "https://github.com/tkcoord/tkcoord/blob/main/"
 
+# The search lists the sections of these pages after those of all other pages.
+BACKGROUND_PAGES = (
+    "decisions/",
+    "proofs/",
+    "spec/",
+    "reference/cli/",
+    "reference/grpc/",
+    "reference/http/",
+    "reference/metrics/",
+)
+
 LISTED_PAGE = re.compile(r"(?:-|\d+\.|\|) \[([^\]]+)\]\(([\w/-]+\.md)\)")
 TAB_GROUP = re.compile(r"^<!-- tabs -->$(.*?)^<!-- end tabs -->$", re.MULTILINE | re.DOTALL)
 TAB_LABEL = re.compile(r"^\*\*(\w+)\*\*$", re.MULTILINE)
 DIRECTIVE = re.compile(r"^<!-- (test:|begin|end) .*-->$", re.MULTILINE)
 RELATIVE_LINK = re.compile(r"\]\(([\w./-]+)(?=[#)])")
+RESULT_SORT = re.compile(r"\.items\.sort\(\w+\(\.\.\.\w+\)\)")
 
 
 def read_index(index: str) -> list[dict]:
@@ -67,6 +79,28 @@ def convert_tabs(group: re.Match) -> str:
     )
 
 
+def rank_guides_first(html: Path) -> None:
+    """Makes the search of a built site list the sections of BACKGROUND_PAGES last.
+
+    Zensical can exclude a page from its search, but has no weights for pages. The ID of a result
+    is its position in the index. So this function moves those sections to the end of the index,
+    and adds a second, stable sort by that boundary to the script of the search.
+    """
+    index = json.loads((html / "search.json").read_text(encoding="utf-8"))
+    guides, background = [], []
+    for section in index["items"]:
+        (background if section["location"].startswith(BACKGROUND_PAGES) else guides).append(section)
+    index["items"] = guides + background
+    (html / "search.json").write_text(json.dumps(index, separators=(",", ":")), encoding="utf-8")
+
+    [worker] = html.glob("assets/javascripts/workers/search.*.js")
+    second_sort = f".sort((a,b)=>(a.id>={len(guides)})-(b.id>={len(guides)}))"
+    script, count = RESULT_SORT.subn(rf"\g<0>{second_sort}", worker.read_text(encoding="utf-8"))
+    if count != 1:
+        sys.exit(f"{worker} sorts its results in {count} places, and not in one: adapt RESULT_SORT")
+    worker.write_text(script, encoding="utf-8")
+
+
 def main() -> int:
     navigation = json.dumps([{"Home": "README.md"}, *read_index("README.md")])
     shutil.rmtree(SITE, ignore_errors=True)
@@ -78,7 +112,10 @@ def main() -> int:
             sys.exit(f"docs/README.md does not list {page}")
         (SITE / "docs" / page).write_text(convert_page(path), encoding="utf-8")
     (SITE / "mkdocs.yml").write_text(f"{(HERE / 'mkdocs.yml').read_text()}\nnav: {navigation}\n")
-    return subprocess.call([sys.executable, "-m", "zensical", "build", "--strict"], cwd=SITE)
+    status = subprocess.call([sys.executable, "-m", "zensical", "build", "--strict"], cwd=SITE)
+    if status == 0:
+        rank_guides_first(SITE / "html")
+    return status
 
 
 if __name__ == "__main__":
