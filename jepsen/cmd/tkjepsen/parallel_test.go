@@ -68,7 +68,7 @@ func TestHeavyScenariosRunAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		scenarios := []run.Scenario{
 			{Name: "w", Workload: "hot", Time: time.Second}, {Name: "x", Workload: "regions", Time: 10 * time.Second},
-			{Name: "y", Workload: "homes", Time: 20 * time.Second}, {Name: "z", Workload: "hot", Time: time.Second},
+			{Name: "y", Workload: "homes", Time: 20 * time.Second}, {Name: "z", Workload: "hot", Time: 5 * time.Second},
 			{Name: "all", Workload: "all-kinds", Time: 40 * time.Second},
 		}
 		began := time.Now()
@@ -76,7 +76,7 @@ func TestHeavyScenariosRunAlone(t *testing.T) {
 		if want := []outcome{{true, "w"}, {true, "x"}, {true, "y"}, {true, "z"}, {true, "all"}}; err != nil || !slices.Equal(got, want) {
 			t.Errorf("the outcomes are %v, %v; want %v", got, err, want)
 		}
-		if took, want := time.Since(began), 71*time.Second; took != want {
+		if took, want := time.Since(began), 75*time.Second; took != want {
 			t.Errorf("the scenarios took %v, want %v", took, want)
 		}
 	})
