@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -22,7 +23,7 @@ const (
 	shortRetention, longRetention = time.Minute, 10 * time.Minute
 	// maxPendingUndos bounds the undos in the background. Further ones are logged and dropped.
 	maxPendingUndos = 10_000
-	// undoSlots bounds the concurrent first attempts of those undos, and separately their retries; see undoer.retry.
+	// undoSlots bounds the concurrent first attempts of those undos, and separately the retries after each kind of failure.
 	undoSlots = 32
 	// The pause after a failed attempt is a random time below one of these bounds, unless the node asks for more; see retryDelay.
 	// shortUndoPause applies after the first attempt, and while the edge closes.
@@ -67,13 +68,14 @@ type undoer struct {
 	requests, pending atomic.Int64
 	// drained has an element if one of those counts has fallen to zero since close or abandon last looked.
 	drained chan struct{}
-	// firstAttempts and retries are semaphores with undoSlots slots each.
-	firstAttempts, retries chan struct{}
+	// firstAttempts is a semaphore with undoSlots slots.
+	firstAttempts chan struct{}
+	// retries maps the reason of a failure to such a semaphore; see retrySlots.
+	retries sync.Map
 }
 
 func newUndoer(e *Edge) *undoer {
-	u := &undoer{edge: e, drained: make(chan struct{}, 1)}
-	u.firstAttempts, u.retries = make(chan struct{}, undoSlots), make(chan struct{}, undoSlots)
+	u := &undoer{edge: e, drained: make(chan struct{}, 1), firstAttempts: make(chan struct{}, undoSlots)}
 	u.closing, u.beginClosing = context.WithCancel(context.Background())
 	u.closed, u.markClosed = context.WithCancel(context.Background())
 	return u
@@ -145,8 +147,8 @@ func (u *undoer) undoLater(r *receipt) {
 // retry attempts an undo until it has succeeded, has failed for good, or can no longer succeed.
 //
 // A retry keeps its slot during the pause after a failure, so the rate of attempts does not grow with the backlog. Otherwise the undos of
-// timed-out checks would prolong an overload. First attempts have slots of their own, so that they do not wait behind undos that fail
-// for as long as a region is unreachable.
+// timed-out checks would prolong an overload. Some undos fail for as long as a region is unreachable, and the others must not expire
+// behind them. So an undo waits only for those whose last attempt has failed for the same reason, or that have had no attempt either.
 func (u *undoer) retry(r *receipt) error {
 	ctx, cancel := context.WithDeadline(u.closed, r.SentAt.Add(longRetention))
 	defer cancel()
@@ -159,12 +161,22 @@ func (u *undoer) retry(r *receipt) error {
 	err := u.attemptInBackground(ctx, r)
 	<-u.firstAttempts
 	u.pauseAfter(ctx, err, shortUndoPause)
-	for isTransient(err) && takeSlot(ctx, u.retries) {
+	for isTransient(err) {
+		slots := u.retrySlots(err)
+		if !takeSlot(ctx, slots) {
+			break
+		}
 		err = u.attemptInBackground(ctx, r)
 		u.pauseAfter(ctx, err, longUndoPause)
-		<-u.retries
+		<-slots
 	}
 	return err
+}
+
+// retrySlots returns the semaphore of the undos whose last attempt has failed for the same reason as err.
+func (u *undoer) retrySlots(err error) chan struct{} {
+	slots, _ := u.retries.LoadOrStore(reason.Of(err), make(chan struct{}, undoSlots))
+	return slots.(chan struct{})
 }
 
 // takeSlot waits for a slot of a semaphore. It returns false, and has taken none, if ctx has ended.

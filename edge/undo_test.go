@@ -204,8 +204,13 @@ func TestBacklogOfUndosHasABoundedRateAndDelaysNoOtherUndo(t *testing.T) {
 			t.Errorf("the edge has made %d attempts a second, want 1 to %d", rate, maxRate)
 		}
 
+		// The first of these undos needs a retry, and the second does not.
+		t.losesUndos.Store(true)
 		t.undoInBackground("bob", 1)
-		time.Sleep(time.Second)
+		time.Sleep(10 * time.Millisecond)
+		t.losesUndos.Store(false)
+		t.undoInBackground("bob", 1)
+		time.Sleep(3 * time.Second)
 		if s, err := t.observer.Keys().Get(t.Context(), "quota", "bob"); err != nil || s.Used != 0 {
 			t.Errorf("behind the backlog, another key has used %d units (%v), want 0", s.Used, err)
 		}

@@ -5,7 +5,9 @@ import json
 import math
 import subprocess
 import sys
+import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -18,17 +20,24 @@ from tkcoord._cluster import find_cluster
 from tkcoord._exchange import Exchange, Node, Reply
 
 CHARGES = ("/v1/check", "/v1/checks", "/v1/reservations")
+HOME_UNREACHABLE = json.dumps(
+    {"type": "", "title": "", "status": 409, "detail": "", "reason": "HOME_UNREACHABLE"}
+).encode()
 
 
 def count_undos() -> int:
     return find_cluster(AsyncClient()._settings).count_undelivered()
 
 
-def await_undos() -> None:
+def await_condition(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 60
-    while count_undos():
+    while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+def await_undos() -> None:
+    await_condition(lambda: count_undos() == 0)
 
 
 def begin_sequence(client: Client) -> None:
@@ -165,8 +174,7 @@ def test_request_that_has_reached_no_node_needs_no_undo(tkcoord_node: testing.No
 
 def test_undo_outlasts_an_unreachable_home(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     exchange = BLOCKING_IO.exchange
-    problem = {"type": "", "title": "", "status": 409, "detail": "", "reason": "HOME_UNREACHABLE"}
-    refusals = [Reply(409, [], json.dumps(problem).encode())]
+    refusals = [Reply(409, [], HOME_UNREACHABLE)]
 
     async def refuse_once(node: Node, request: Exchange) -> Reply:
         if request.target.endswith("/undo") and refusals:
@@ -185,15 +193,14 @@ def test_undos_that_keep_failing_have_a_bounded_rate_and_delay_no_other_undo(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     exchange, backlog = BLOCKING_IO.exchange, 100
-    problem = {"type": "", "title": "", "status": 409, "detail": "", "reason": "HOME_UNREACHABLE"}
     refused_at: list[float] = []
     is_home_reachable = False
 
     async def refuse_bob(node: Node, request: Exchange) -> Reply:
-        is_undo_of_bob = request.target.endswith("/undo") and b"bob" in (request.body or b"")
+        is_undo_of_bob = request.target.endswith("/undo") and b'"bob"' in (request.body or b"")
         if is_undo_of_bob and not is_home_reachable:
             refused_at.append(time.monotonic())
-            return Reply(409, [], json.dumps(problem).encode())
+            return Reply(409, [], HOME_UNREACHABLE)
         return await exchange(node, request)
 
     monkeypatch.setattr(BLOCKING_IO, "exchange", refuse_bob)
@@ -201,10 +208,7 @@ def test_undos_that_keep_failing_have_a_bounded_rate_and_delay_no_other_undo(
     for key in ["bob"] * backlog + ["ann"]:
         with pytest.raises(tkcoord.UnavailableError):
             client.check("quota", key)
-    deadline = time.monotonic() + 60
-    while len(refused_at) < 2 * backlog or count_undos() > backlog:
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    await_condition(lambda: len(refused_at) >= 2 * backlog and count_undos() <= backlog)
 
     # Each thread pauses for at least half a second after a retry.
     seconds = refused_at[2 * backlog - 1] - refused_at[0]
@@ -213,6 +217,68 @@ def test_undos_that_keep_failing_have_a_bounded_rate_and_delay_no_other_undo(
     is_home_reachable = True
     await_undos()
     assert client.keys.get("quota", "bob").used == 0
+
+
+def test_retry_of_an_undo_does_not_wait_behind_an_unreachable_home(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exchange, backlog = BLOCKING_IO.exchange, _cluster._RETRY_THREADS
+    attempts: list[str] = []
+    home_is_back = threading.Event()
+
+    async def fail_at_first(node: Node, request: Exchange) -> Reply:
+        if request.target.endswith("/undo"):
+            key = "bob" if b'"bob"' in (request.body or b"") else "ann"
+            is_first = str(request.body) not in attempts
+            attempts.append(str(request.body))
+            if is_first and key == "ann":
+                raise tkcoord.UnavailableError("no response has come in time")
+            if is_first:
+                return Reply(409, [], HOME_UNREACHABLE)
+            if key == "bob":
+                home_is_back.wait()
+        return await exchange(node, request)
+
+    monkeypatch.setattr(BLOCKING_IO, "exchange", fail_at_first)
+    lose_responses(monkeypatch)
+    try:
+        for _ in range(backlog):
+            with pytest.raises(tkcoord.UnavailableError):
+                client.check("quota", "bob")
+        await_condition(lambda: len(attempts) == 2 * backlog)
+        with pytest.raises(tkcoord.UnavailableError):
+            client.check("quota", "ann")
+        await_condition(lambda: count_undos() == backlog)
+        assert client.keys.get("quota", "ann").used == 0
+    finally:
+        home_is_back.set()
+    await_undos()
+
+
+def test_undo_is_retried_soon_after_a_long_overload(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exchange, refusals = BLOCKING_IO.exchange, 7
+    pauses: list[float] = []
+
+    async def shed_undos(node: Node, request: Exchange) -> Reply:
+        if request.target.endswith("/undo") and len(pauses) < refusals:
+            return Reply(503, [], json.dumps({"reason": "OVERLOADED"}).encode())
+        return await exchange(node, request)
+
+    async def skip_pause(seconds: float) -> None:
+        pauses.append(seconds)
+
+    monkeypatch.setattr(BLOCKING_IO, "exchange", shed_undos)
+    monkeypatch.setattr(BLOCKING_IO, "sleep", skip_pause)
+    lose_responses(monkeypatch)
+    with pytest.raises(tkcoord.UnavailableError):
+        client.check("quota", "ann")
+    await_undos()
+
+    assert len(pauses) >= refusals
+    assert max(pauses) <= 3
+    assert client.keys.get("quota", "ann").used == 0
 
 
 def test_undos_leave_room_for_debits(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:

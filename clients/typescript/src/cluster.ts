@@ -23,7 +23,10 @@ const MAX_STRAGGLERS = 64;
 const MAX_BODY_BYTES = 128 << 10;
 const MAX_PATIENCE_MS = 500;
 const MAX_FIRST_ATTEMPT_MS = 2500;
-/** A node that gives up only after this time has waited for a leader, which takes it 2 s. */
+/**
+ * A node waits for a leader for 2 s (route.DefaultLeaderWait). If it gives up on a request after
+ * more than half of that time, the client assumes that it has waited.
+ */
 const MIN_LEADER_WAIT_MS = 1000;
 /**
  * The most that a blocked event loop adds to a call's timeout. The sum must stay below the 60 s for
@@ -56,6 +59,8 @@ export interface Request extends CallOptions {
   timeoutMs?: number;
   /** Replaces the end of the timeout, for a call that continues an earlier one. */
   deadline?: number;
+  /** False if the process may exit while the call pauses after a failed attempt. */
+  keepsProcess?: boolean;
   /** An earlier attempt at the request, which has failed. */
   failed?: Attempt;
   /** Until when the caller waits in a queue. The timeout begins then. */
@@ -154,7 +159,7 @@ class Retries {
     const hasOther = usable.length === 0 || usable.some((other) => this.attemptsAt(other) === 0);
     if ([200, 401, 429, 503].includes(status) && hasOther) return 0;
     if (isCutOff) throw new UnavailableError(message, "UNAVAILABLE", details);
-    // The call outlasts any number of elections. It ends only if the nodes give up at once.
+    // A node that has waited for a leader may have one now, so the call goes on to its deadline.
     const hasAwaitedLeader = now() - (this.lastSentAt ?? now()) >= MIN_LEADER_WAIT_MS;
     if (status === 200 && body.reason && hasAwaitedLeader) return this.#backoff();
     // An election may have ended just after the node gave up, so one more attempt follows.
@@ -325,7 +330,7 @@ export class Cluster {
     isLast: (response: Response | undefined) => boolean,
   ): Promise<Attempt | undefined> {
     const fields = request.createBody ? "" : serialize(request);
-    const { signal, timeoutMs = this.settings.timeoutMs } = request;
+    const { signal, keepsProcess, timeoutMs = this.settings.timeoutMs } = request;
     const firstAttemptMs = Math.min(timeoutMs, this.settings.timeoutMs) / 2;
     const retries = new Retries(
       Math.min(firstAttemptMs, MAX_FIRST_ATTEMPT_MS),
@@ -334,7 +339,7 @@ export class Cluster {
     );
     const pauseAfter = ({ node, response }: Attempt) => {
       const pause = retries.plan(node, response, this.#usableNodes(), remainingWait(request) > 0);
-      return sleep(Math.min(pause, retries.deadline - now()), signal);
+      return sleep(Math.min(pause, retries.deadline - now()), signal, keepsProcess);
     };
     const isRenewal = request.path.endsWith("/renew");
     const slots = isRenewal ? undefined : this.#chooseSlots(request);

@@ -21,6 +21,7 @@ const SCHEDULES = {
 const MAX_PENDING = 10_000;
 /** After an outage, the backlog must leave most of the client's slots to the users' requests. */
 const MAX_CONCURRENT_RETRIES = 32;
+/** Bounds the first attempts of undos, and separately the retries after each kind of failure. */
 const MAX_CONCURRENT_UNDOS = 16;
 const RETRY_PAUSE_MS = 250;
 const OVERLOAD_PAUSE_MS = 2000;
@@ -79,16 +80,12 @@ function isTransient(error: unknown): boolean {
 
 /** The pending retries of one cluster. */
 class Backlog {
+  readonly #slots = new Slots(MAX_CONCURRENT_RETRIES);
   /**
-   * A delivery that fails repeatedly keeps its slot during its pause, so the rate of attempts does
-   * not grow with the backlog. Undos can fail for as long as a region is unreachable, so those that
-   * have failed share their slots with no other delivery.
+   * Some undos fail for as long as a region is unreachable, and nothing else must wait behind them.
+   * So undos have slots for each reason of their last failure, which is undefined at first.
    */
-  readonly #slots = {
-    newUndos: new Slots(MAX_CONCURRENT_UNDOS),
-    failedUndos: new Slots(MAX_CONCURRENT_UNDOS),
-    others: new Slots(MAX_CONCURRENT_RETRIES),
-  };
+  readonly #undoSlots = new Map<string | undefined, Slots>();
   readonly #pending = { undos: 0, others: 0 };
   #dropped = 0;
   #warnedAt = LONG_AGO;
@@ -128,12 +125,11 @@ class Backlog {
       const pauseMs = (isOverload ? OVERLOAD_PAUSE_MS : RETRY_PAUSE_MS) * (1 + Math.random() / 2);
       return waitFor(undefined, pauseMs, undefined, keepsProcess);
     };
-    let hasFailed = firstError !== undefined;
-    if (hasFailed) await pauseAfter(firstError);
+    let lastError = firstError;
+    if (lastError !== undefined) await pauseAfter(lastError);
     while (now() < delivery.deadline) {
       if (this.cluster.isClosed) return undefined;
-      const undoSlots = hasFailed ? this.#slots.failedUndos : this.#slots.newUndos;
-      const slots = delivery.kind === "undo" ? undoSlots : this.#slots.others;
+      const slots = delivery.kind === "undo" ? this.#chooseUndoSlots(lastError) : this.#slots;
       if (!slots.tryTake()) {
         await slots.wait(delivery.deadline - now(), undefined, keepsProcess);
         continue;
@@ -141,22 +137,32 @@ class Backlog {
       let pause: Promise<unknown>;
       try {
         const timeoutMs = Math.min(this.cluster.settings.timeoutMs, delivery.deadline - now());
-        const request = { ...delivery.request, timeoutMs, signal: undefined };
+        const request = { ...delivery.request, timeoutMs, keepsProcess, signal: undefined };
         const { body } = await this.cluster.call<Fields>(request);
         return delivery.findFailure?.(body);
       } catch (error) {
         if (!isTransient(error)) return String(error);
         pause = pauseAfter(error);
-        if (hasFailed) await pause;
+        // After a repeated failure, the delivery pauses with its slot, so that the rate of attempts
+        // does not grow with the backlog. After the first failure, it pauses without the slot.
+        if (lastError !== undefined) await pause;
+        lastError = error;
       } finally {
         slots.free();
       }
-      hasFailed = true;
       await pause;
       // Otherwise this delivery would take the slot again before those that wait for it.
       await waitFor(undefined, 1, undefined, keepsProcess);
     }
     return "its time has run out";
+  }
+
+  /** Returns the slots of the undos whose last failure had the same reason as lastError. */
+  #chooseUndoSlots(lastError: unknown): Slots {
+    const reason = (lastError as APIError | UnavailableError | undefined)?.reason;
+    const slots = this.#undoSlots.get(reason) ?? new Slots(MAX_CONCURRENT_UNDOS);
+    this.#undoSlots.set(reason, slots);
+    return slots;
   }
 
   /** Ends a delivery, and warns if it has failed. */

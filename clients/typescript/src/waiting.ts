@@ -93,9 +93,9 @@ export function waitInBackground(event: Promise<unknown> | undefined, ms: number
 }
 
 /** Waits for at least ms, although a timer may fire a little early. */
-export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+export async function sleep(ms: number, signal?: AbortSignal, keepsProcess = true): Promise<void> {
   const end = now() + ms;
-  while (now() < end) await waitFor(undefined, end - now(), signal);
+  while (now() < end) await waitFor(undefined, end - now(), signal, keepsProcess);
 }
 
 /** The timer that detects stalls, and their total length. */

@@ -85,6 +85,31 @@ test("the exit of a process waits for its undos, or logs them", async () => {
   assert.deepEqual(await run(Infinity), [true, 1]);
 });
 
+/** A program that ends right after 40 failed checks, whose undos an overloaded node refuses. */
+const OVERLOADED_PROGRAM = `
+import { Client, UnavailableError } from "tkcoord";
+import { Cluster } from "./dist/cluster.js";
+import { Node } from "./dist/node.js";
+const { call } = Cluster.prototype;
+Cluster.prototype.call = async function (request) {
+  if (!request.receipt) return call.call(this, request);
+  request.receipt.noteAttempt(performance.now());
+  throw new UnavailableError("no response has come in time", "UNAVAILABLE");
+};
+Node.prototype.send = () => {
+  const response = { status: 503, headers: {}, body: { reason: "OVERLOADED" }, sentAt: 0 };
+  return { result: Promise.resolve(response), abandon() {} };
+};
+const client = new Client({ urls: process.argv[1], timeoutMs: 30_000 });
+for (let i = 0; i < 40; i++) await client.openReservation("quota", "ann", 1).catch(() => {});
+`;
+
+test("undos do not keep a process running for as long as an overload lasts", async () => {
+  const args = ["--input-type=module", "--eval", OVERLOADED_PROGRAM, node.url];
+  const { stderr } = await promisify(execFile)(process.execPath, args, { timeout: 60_000 });
+  assert.match(stderr, /exiting before 40 undos/);
+});
+
 test("late turns cost no quota, and cause one warning", async (t) => {
   const warnings = collectWarnings(t);
   await client.wait("partner", "bob", { maxWaitMs: Infinity }); // This shows the node's clock.
@@ -115,26 +140,40 @@ test("an undo outlasts an unreachable home", async (t) => {
   assert.equal(refusals.length, 0);
 });
 
-test("undos that keep failing delay no other undo", async (t) => {
+test("undos that keep failing have a bounded rate, and delay no other undo", async (t) => {
   const problem = { type: "", title: "", status: 409, detail: "", reason: "HOME_UNREACHABLE" };
   const attempts = new Map<string, number>();
-  let isHomeReachable = false;
-  interceptCalls(t, (request, call) => {
+  const retriedAt: number[] = [];
+  const home = Promise.withResolvers<void>();
+  const [backlog, slots] = [40, 16];
+  let stuckUndos = 0;
+  interceptCalls(t, async (request, call) => {
+    if (!request.path.endsWith("/undo")) return call();
     const body = JSON.stringify(request.fields);
-    if (isHomeReachable || !request.path.endsWith("/undo") || !body.includes("bob")) return call();
-    attempts.set(body, (attempts.get(body) ?? 0) + 1);
-    return Promise.reject(new APIError(problem));
+    const attempt = (attempts.get(body) ?? 0) + 1;
+    attempts.set(body, attempt);
+    if (body.includes('"ann"')) {
+      if (attempt === 1) throw new UnavailableError("no response has come in time", "UNAVAILABLE");
+      return call();
+    }
+    if (attempt > 1) retriedAt.push(performance.now());
+    if (attempt <= 3) throw new APIError(problem);
+    stuckUndos++;
+    await home.promise;
+    return call();
   });
   loseResponses(t);
-  const backlog = 40;
   for (let i = 0; i < backlog; i++) {
     await assert.rejects(client.openReservation("quota", "bob", 1), UnavailableError);
   }
+  await eventually(() => stuckUndos === slots);
+  // A retry that has failed keeps its slot for at least 250 ms.
+  const spansMs = retriedAt.slice(slots).map((time, i) => time - (retriedAt[i] ?? 0));
+  assert(Math.min(...spansMs) > 200, `${slots + 1} retries took only ${Math.min(...spansMs)} ms`);
+
   await assert.rejects(client.check("quota", "ann"), UnavailableError);
   await awaitKey("quota", ({ used }) => used === 0);
-  // Each undo of the backlog gets further attempts too.
-  await eventually(() => attempts.size === backlog && Math.min(...attempts.values()) >= 3);
-  isHomeReachable = true;
+  home.resolve();
   await eventually(async () => (await client.keys.get("quota", "bob")).used === 0);
 });
 

@@ -51,13 +51,14 @@ _MAX_POLLS = _MAX_STRAGGLERS = 64
 _MAX_FIRST_ATTEMPT = 2.5
 # The least time between probes while no node is known to be the leader.
 _LEADER_PROBE_INTERVAL = 1.0
-# A node that gives up only after this time has waited for a leader, which takes it 2 s.
+# A node waits for a leader for 2 s (route.DefaultLeaderWait). If it gives up on a request after
+# more than half of that time, the client assumes that it has waited.
 _MIN_LEADER_WAIT = 1.0
 _FIRST_BACKOFF, _MAX_BACKOFF = 0.025, 1.0
 _WARNING_INTERVAL = 10.0
 # The most requests that wait for a retry in the background.
 _MAX_UNDELIVERED = 10_000
-# The numbers of threads for those retries, and for renewals, which must not queue behind them.
+# The threads in each pool for those retries, and those for renewals, which must not queue there.
 _RETRY_THREADS, _RENEWAL_THREADS = 16, 64
 # How long a process that exits waits for its undelivered requests.
 _EXIT_TIMEOUT = 2.0
@@ -191,7 +192,9 @@ class _Call:
             header = response.headers.get("Retry-After", "")
             pause = max(1, int(header) if header.isdecimal() else 0) * 2.0**self._overloads
             pause *= random.uniform(1, 1.5)
-            self._overloads += 1
+            # The pause stays short in the background, where a few threads bound the rate. An undo
+            # may have only a minute, although its deadline is later.
+            self._overloads = 1 if self._request.is_background else self._overloads + 1
             if now() + pause >= self._request.deadline:
                 raise _annotate(
                     UnavailableError("the cluster is overloaded", "OVERLOADED"), details
@@ -213,7 +216,7 @@ class _Call:
             return 0
         if is_cut_off:
             raise _annotate(UnavailableError("no edge can reach the cluster"), details)
-        # The call outlasts any number of elections. It ends only if the nodes give up at once.
+        # A node that has waited for a leader may have one now, so the call goes on to its deadline.
         if status == 200 and reason and now() - self._last_sent_at >= _MIN_LEADER_WAIT:
             return pause
         # An election may have ended just after the node gave up, so one more attempt follows.
@@ -276,9 +279,9 @@ class Cluster:
         self.timeout, self.sequences = settings.timeout, Sequences()
         self.checks, self.lacks_room_until = 0, -math.inf
         self._retries = Workers(_RETRY_THREADS)
-        # Undos can fail for as long as a region is unreachable, so those that have failed share
-        # their threads with no other request.
-        self._new_undos, self._failed_undos = Workers(_RETRY_THREADS), Workers(_RETRY_THREADS)
+        # Some undos fail for as long as a region is unreachable, and nothing else must wait behind
+        # them. So undos have a pool for each reason of their last failure, which is None at first.
+        self._undo_pools = defaultdict[str | None, Workers](lambda: Workers(_RETRY_THREADS))
         # A blocking call from an event loop must not wait for the slots of that loop's tasks.
         self._slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_CALLS))
         self._poll_slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_POLLS))
@@ -372,10 +375,11 @@ class Cluster:
         request.set_timeout(seconds)
         backlog = self._undos if request.is_undo else self._others
 
-        def submit_to(workers: Workers) -> None:
-            workers.submit(functools.partial(retry, workers))
+        def submit(last_reason: str | None) -> None:
+            pool = self._undo_pools[last_reason] if request.is_undo else self._retries
+            pool.submit(functools.partial(retry, has_failed=last_reason is not None))
 
-        def retry(workers: Workers) -> None:
+        def retry(*, has_failed: bool) -> None:
             response = None
             try:
                 response = self.call_in_background(request)
@@ -383,13 +387,13 @@ class Cluster:
                 retry_at = now() + _MAX_BACKOFF
                 is_transient = request.is_transient(error) and not self.nodes.is_closed
                 if is_transient and retry_at < request.deadline:
-                    if workers is self._failed_undos:
+                    reason = getattr(error, "reason", "")
+                    if request.is_undo and has_failed:
                         # The thread pauses, so the rate of attempts does not grow with the backlog.
                         time.sleep(_MAX_BACKOFF * random.uniform(0.5, 1))
-                        submit_to(workers)
+                        submit(reason)
                     else:
-                        workers = self._failed_undos if request.is_undo else workers
-                        self.timer.call_at(retry_at, functools.partial(submit_to, workers))
+                        self.timer.call_at(retry_at, functools.partial(submit, reason))
                     return
                 if not self.nodes.is_closed:
                     log.warning("tkcoord: cannot %s: %s", action, describe(error))
@@ -403,7 +407,7 @@ class Cluster:
         else:
             _register_exit_of_worker(os.getpid())
             backlog.add(request)
-            submit_to(self._new_undos if request.is_undo else self._retries)
+            submit(None)
             return True
         request.finish(None)
         return False
