@@ -157,11 +157,21 @@ func TestUndoUnderEachStrategy(t *testing.T) {
 }
 
 func TestUndoOfAKeyBeyondMaxKeys(t *testing.T) {
-	for onMaxKeys, want := range map[string]UndoOutcome{"sketch": UndoKept, "allow": UndoNothingCharged} {
-		t.Run(onMaxKeys, func(t *testing.T) {
-			runUndoTests(t, "limit: 10, period: 1h, maxKeys: 1, onMaxKeys: "+onMaxKeys, func(j undoTest) {
+	for name, test := range map[string]struct {
+		settings string
+		cost     int64
+		want     UndoOutcome
+	}{
+		"counted in the sketch":    {"onMaxKeys: sketch", 6, UndoKept},
+		"without a cost":           {"onMaxKeys: sketch", 0, UndoNothingCharged},
+		"denied in shadow mode":    {"onMaxKeys: sketch, shadow: true", 7, UndoNothingCharged},
+		"admitted without a count": {"onMaxKeys: allow", 6, UndoNothingCharged},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runUndoTests(t, "limit: 10, period: 1h, maxKeys: 1, "+test.settings, func(j undoTest) {
 				j.must(plainCheck(1))
-				j.wantUndo(j.send(&Charge{Parts: []Part{{Policy: "p", Key: "other", Cost: 1}}}), want)
+				j.must(&Charge{Parts: []Part{{Policy: "p", Key: "other", Cost: 4}}})
+				j.wantUndo(j.send(&Charge{Parts: []Part{{Policy: "p", Key: "other", Cost: test.cost}}}), test.want)
 			})
 		})
 	}
